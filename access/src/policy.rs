@@ -14,6 +14,7 @@ mod values;
 mod who;
 
 pub(crate) use bigrams::Question;
+pub use condition::COPY_SOURCE;
 pub use error::PolicyError;
 pub use values::Network;
 pub use who::Naming;

@@ -211,6 +211,17 @@ def tags_that_an_object_has_decide_who_reads_it(w):
 
 
 @check
+def the_source_of_a_copy_is_denied_however_it_is_spelled(w):
+    name = bucket(w, w.alice, "secret/k", "open/k")
+    for pattern in (f"{name}/secret/*", f"/{name}/secret/*"):
+        is_secret = {"StringLike": {"s3:x-amz-copy-source": pattern}}
+        w.alice.put_bucket_policy(Bucket=name, Policy=policy(may("*", "s3:PutObject", f"{name}/*", effect="Deny", Condition=is_secret)))
+        for source in (f"{name}/secret/k", f"/{name}/secret/k", f"{name}/secret/k?versionId=null"):
+            denied(lambda source=source: w.alice.copy_object(Bucket=name, Key="copy", CopySource=source))
+        w.alice.copy_object(Bucket=name, Key="copy", CopySource=f"/{name}/open/k")
+
+
+@check
 def copies_ask_at_both_ends(w):
     source, target = bucket(w, w.alice, "k"), bucket(w, w.bob)
     w.alice.put_object(Bucket=source, Key="tagged", Body=b"t", Tagging="a=1")

@@ -10,6 +10,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use std::cmp::Ordering;
 
+/// The condition key with the source of a copy: `bucket/key`. Policies may write it with a slash in front, as some clients send it.
+pub const COPY_SOURCE: &str = "s3:x-amz-copy-source";
+
 /// One operator on one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Condition {
@@ -91,7 +94,10 @@ impl Condition {
         };
         let (may_be_missing, name) = name.strip_suffix("IfExists").map_or((false, name), |name| (true, name));
         let (is_negated, positive) = positive(name);
-        let values = scalars(values)?;
+        let mut values = scalars(values)?;
+        if key.eq_ignore_ascii_case(COPY_SOURCE) {
+            values.iter_mut().for_each(|value| *value = value.strip_prefix('/').unwrap_or(value));
+        }
         let test = Test::read(positive, &values, has_variables)?;
         let test = test.filter(|test| !matches!(test, Test::Null(_)) || of == Of::One && !may_be_missing);
         let test = test.ok_or_else(|| Fault::new(format!("Invalid Condition type : {operator}")))?;

@@ -2,19 +2,20 @@
 
 use super::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL, OBJECT_TAGS_MAX, STORAGE_CLASS, TAGGING};
 use super::now_ms;
+use crate::percent::percent_decode;
+use tenfour_access::policy::COPY_SOURCE;
 use tenfour_metadata::api::Precondition;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 /// Headers, and the condition keys that have their values.
-const HEADERS: [(&str, &str); 22] = [
+const HEADERS: [(&str, &str); 21] = [
     ("user-agent", "aws:UserAgent"),
     ("referer", "aws:Referer"),
     ("if-match", "s3:if-match"),
     ("if-none-match", "s3:if-none-match"),
     ("x-amz-acl", "s3:x-amz-acl"),
     ("x-amz-content-sha256", "s3:x-amz-content-sha256"),
-    ("x-amz-copy-source", "s3:x-amz-copy-source"),
     ("x-amz-grant-full-control", "s3:x-amz-grant-full-control"),
     ("x-amz-grant-read", "s3:x-amz-grant-read"),
     ("x-amz-grant-read-acp", "s3:x-amz-grant-read-acp"),
@@ -41,6 +42,7 @@ pub fn of_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec<Fact
     let header = |name: &str| header(name).map(|value| value.as_ref().to_owned());
     let fact = |(name, key): &(&str, &str)| Some(((*key).to_owned(), header(name)?));
     let mut facts: Vec<_> = HEADERS.iter().filter_map(fact).collect();
+    facts.extend(header("x-amz-copy-source").map(|source| (COPY_SOURCE.to_owned(), source_of(&source))));
     if let Some(until) = header(LOCK_UNTIL).and_then(|until| OffsetDateTime::parse(&until, &Rfc3339).ok()) {
         let left_ms = until.unix_timestamp_nanos() / 1_000_000 - i128::from(now_ms());
         // Of a day that has begun, all counts.
@@ -52,6 +54,14 @@ pub fn of_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec<Fact
     let tags = form_urlencoded::parse(tags.as_bytes()).take(OBJECT_TAGS_MAX + 1);
     facts.extend(of_tags(tags.map(|(name, value)| (name.into_owned(), value.into_owned()))));
     facts
+}
+
+/// `bucket/key`, however the header spells it and whichever version it names: else a client could choose a spelling that no `Deny` matches.
+fn source_of(header: &str) -> String {
+    let path = header.split_once("?versionId=").map_or(header, |(path, _)| path);
+    // What cannot be decoded is copied by nobody.
+    let path = percent_decode(path, true).unwrap_or_else(|| path.to_owned());
+    path.strip_prefix('/').unwrap_or(&path).to_owned()
 }
 
 /// Those of tags that a request brings.
@@ -106,6 +116,16 @@ mod tests {
         };
         assert_eq!([days(3_600_000), days(10 * 86_400_000)], ["1", "10"]);
         assert!(of_headers(|_| None::<&str>).is_empty());
+    }
+
+    #[test]
+    fn the_source_of_a_copy_has_one_spelling() {
+        for sent in
+            ["b/secret/a ä", "/b/secret/a+ä", "%2Fb%2F%73ecret/a%20%C3%A4", "b/secret/a+ä?versionId=null"]
+        {
+            let facts = of_headers(|name| (name == "x-amz-copy-source").then_some(sent));
+            assert_eq!(facts, [("s3:x-amz-copy-source".to_owned(), "b/secret/a ä".to_owned())], "{sent}");
+        }
     }
 
     #[test]
