@@ -244,6 +244,11 @@ impl Connection {
         self.pair().protection.get()?.binding
     }
 
+    /// Whether all that goes over it is encrypted.
+    pub fn is_encrypted(&self) -> bool {
+        self.channel_binding().is_some()
+    }
+
     /// Whether this end wanted the connection to be encrypted. With a peer that can encrypt, it is then, unless somebody between them
     /// changed what they said.
     pub fn wanted_encryption(&self) -> bool {

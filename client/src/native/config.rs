@@ -1,8 +1,9 @@
 //! What a client is made with, and what a call may say.
 
+use super::error::Error;
 use std::time::Duration;
 use tenfour_rdma::{Endpoint, Tunables};
-use tenfour_types::native::{Conditions, From, IfRange, Precondition, Range};
+use tenfour_types::native::{Conditions, CustomerKey, From, IfRange, Precondition, Range};
 use tenfour_types::{Checksum, ChecksumKind, Headers, WireEncryption};
 
 /// What a client is made with.
@@ -38,6 +39,10 @@ pub struct ClientConfig {
     /// wants it: over `verbs` and `shm` it costs a pass over all bytes, and a copy of those that are stored. With [`WireEncryption::Always`] there
     /// can be no `fallback_http`.
     pub encryption: WireEncryption,
+    /// A key of your own (SSE-C), by which all objects are stored and read; none by default. The cluster does not keep it: without it they are lost.
+    /// As on S3, objects that were stored otherwise cannot be read with it. It is sent over encrypted connections alone, as with
+    /// [`WireEncryption::Always`].
+    pub customer_key: Option<CustomerKey>,
     /// Times of the fabric.
     pub tunables: Tunables,
 }
@@ -64,7 +69,29 @@ impl ClientConfig {
             answer_deadline: Duration::from_secs(120),
             retry: RetryPolicy::default(),
             encryption: WireEncryption::default(),
+            customer_key: None,
             tunables: Tunables::default(),
+        }
+    }
+
+    /// Has connections encrypted where a key is to be sent, and refuses what could bring plain text about all the same.
+    pub(super) fn settle_encryption(&mut self) -> Result<(), Error> {
+        let why = match (&self.customer_key, self.encryption) {
+            (Some(_), WireEncryption::Never) => {
+                let told =
+                    "a customer key is only sent over encrypted connections, and their encryption is `never`";
+                return Err(Error::Config(told.to_owned()));
+            }
+            (Some(_), _) => "a customer key is only sent over encrypted connections",
+            (None, WireEncryption::Always) => "encryption is `always`",
+            (None, _) => return Ok(()),
+        };
+        self.encryption = WireEncryption::Always;
+        match &self.fallback_http {
+            Some(url) => {
+                Err(Error::Config(format!("{why}, and {url} is plain text: leave the address for HTTP out")))
+            }
+            None => Ok(()),
         }
     }
 }

@@ -24,8 +24,8 @@ use tenfour_rdma::{
 };
 use tenfour_types::native::login::{Secrets, SigningKey, date_of, with_token};
 use tenfour_types::native::{
-    Answer, Entry, Greeting, HEAD_BYTES, Login, LoginAnswer, Opener, Refusal, Sealer, Slot, ToClient,
-    ToGateway, VersionEntry, Welcome, answer, slot_body_offset,
+    Answer, CustomerKey, Entry, Greeting, HEAD_BYTES, Login, LoginAnswer, Opener, Refusal, Sealer, Slot,
+    ToClient, ToGateway, VersionEntry, Welcome, answer, slot_body_offset,
 };
 use tenfour_types::{Scaled, Wire as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -126,6 +126,8 @@ pub(crate) struct Link {
     pub(super) core: Arc<Core>,
     sealer: tokio::sync::Mutex<Sealer>,
     places: Arc<Semaphore>,
+    /// Goes with requests of objects; the connection is encrypted then.
+    customer_key: Option<CustomerKey>,
     receiving: JoinHandle<()>,
 }
 
@@ -199,15 +201,21 @@ impl Link {
             ToClient::Closing(refusal) => return Err(Error::Refused(refusal)),
             _ => return Err(Error::Untrusted("it does not say welcome")),
         };
-        Ok(Self::start(connection, keys.to_gateway, opener, welcome))
+        let customer_key = encryption::customer_key(&connection, config)?;
+        Ok(Self::start(connection, (Sealer::new(keys.to_gateway), opener), welcome, customer_key))
     }
 
-    fn start(connection: Connection, key: [u8; 32], opener: Opener, welcome: Welcome) -> Arc<Self> {
+    fn start(
+        connection: Connection,
+        (sealer, opener): (Sealer, Opener),
+        welcome: Welcome,
+        customer_key: Option<CustomerKey>,
+    ) -> Arc<Self> {
         let state = State { slots: welcome.slots, ..State::default() };
         let core = Arc::new(Core { connection, state: Mutex::new(state), carrier: welcome.carrier });
         let receiving = tokio::spawn(receive::run(core.clone(), opener));
         let places = Arc::new(Semaphore::new(welcome.requests_max as usize));
-        Arc::new(Self { core, sealer: tokio::sync::Mutex::new(Sealer::new(key)), places, receiving })
+        Arc::new(Self { core, sealer: tokio::sync::Mutex::new(sealer), places, customer_key, receiving })
     }
 
     /// Whether new calls may be made on it.

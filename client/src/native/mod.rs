@@ -53,8 +53,8 @@ pub use results::{Bucket, Completed, Deleted, Got, Head, Listed, ListedVersions,
 pub use tenfour_gpu::{CudaMemory, PointerError};
 pub use tenfour_rdma::{Buffer, Endpoint, Frozen, HostMemory, HostRegion};
 pub use tenfour_types::native::{
-    Conditions, Entry, From, IfRange, NamedPart, ObjectInfo, Precondition, Range, Read, Refusal, Retry, Tag,
-    VersionEntry,
+    Conditions, CustomerKey, Entry, From, IfRange, NamedPart, ObjectInfo, Precondition, Range, Read, Refusal,
+    Retry, Tag, VersionEntry,
 };
 pub use tenfour_types::{Checksum, ChecksumKind, ETag, Headers, WireEncryption};
 
@@ -89,6 +89,7 @@ impl Client {
     /// Registers memory and connects to the first gateway that can be reached; over HTTP alone when there is none and the
     /// configuration allows it. Else it is tried again as a call is, for [`ClientConfig::connect_deadline`].
     pub async fn connect(mut config: ClientConfig) -> Result<Self, Error> {
+        config.settle_encryption()?;
         config.endpoints = nearest_first(config.endpoints);
         let mut providers: Vec<Provider> = Vec::new();
         for provider in config.endpoints.iter().map(Endpoint::provider) {
@@ -115,12 +116,6 @@ impl Client {
         let domain = Domain::open_without(domain, &[Provider::Verbs]);
         let domain = domain.map_err(|error| Error::Config(error.to_string()))?;
         let http = config.fallback_http.as_ref().map(|url| HttpClient::new(url, &config)).transpose()?;
-        if config.encryption == WireEncryption::Always
-            && let Some(url) = &config.fallback_http
-        {
-            let told = format!("encryption is `always`, and {url} is plain text: leave `fallback_http` out");
-            return Err(Error::Config(told));
-        }
         if config.endpoints.is_empty() && http.is_none() {
             return Err(Error::Config("give an endpoint, or an address for HTTP".to_owned()));
         }

@@ -12,8 +12,7 @@ use std::sync::Arc;
 use tenfour_rdma::{Frozen, GrantError, LeaseError};
 use tenfour_types::limits::PUT_BYTES_MAX;
 use tenfour_types::native::{
-    Answer, Content, How, Operation, PULL_RANGES_MAX, Precondition, Request, SLOT_BYTES, ToGateway,
-    slot_body_offset,
+    Answer, Content, How, Operation, PULL_RANGES_MAX, Precondition, Request, SLOT_BYTES, slot_body_offset,
 };
 use tenfour_types::{Scaled as _, Wire as _};
 use tokio::time::timeout;
@@ -160,7 +159,7 @@ impl PutAttempt<'_> {
             return Ok(None);
         }
         let mut call = self.link.begin(RequestGrants::default()).await?;
-        let message = ToGateway::Request { id: call.id, request: self.request(How::Here) }.to_bytes();
+        let message = call.message(self.request(How::Here)).to_bytes();
         let bytes = slot_body_offset(message.len()) + self.body.len();
         if bytes > SLOT_BYTES {
             return Ok(None);

@@ -37,6 +37,8 @@ pub struct Requester {
     secret_key: Arc<str>,
     arrival: Option<Arrival>,
     session: Option<Arc<Session>>,
+    /// Whether its connection is encrypted, where all its requests come over one.
+    is_secure: Option<bool>,
 }
 
 /// How a request came, and what became of it.
@@ -154,6 +156,7 @@ impl Requester {
             secret_key: secret_key.into(),
             arrival: None,
             session: None,
+            is_secure: None,
         }
     }
 
@@ -176,6 +179,11 @@ impl Requester {
     pub fn by(mut self, arrival: Option<&Arrival>) -> Self {
         self.arrival = arrival.cloned();
         self
+    }
+
+    /// The same, of all requests over a connection that is encrypted, or is not.
+    pub fn over(self, is_secure: bool) -> Self {
+        Self { is_secure: Some(is_secure), ..self }
     }
 
     /// The same, when it signed with temporary credentials whose token was verified.
@@ -302,6 +310,9 @@ impl Requester {
         context.add("aws:CurrentTime", iso_date(now_ms));
         context.add("aws:EpochTime", (now_ms / 1000).to_string());
         context.add("s3:ResourceAccount", ACCOUNT);
+        if let Some(is_secure) = self.is_secure {
+            context.add("aws:SecureTransport", is_secure.to_string());
+        }
         if let Some(arrival) = &self.arrival {
             if let Some(address) = arrival.address {
                 context.add("aws:SourceIp", address.to_canonical().to_string());

@@ -10,6 +10,7 @@ use super::slots::Slots;
 use super::users::{Member, Users};
 use crate::audit::{AuditLog, Record, UNLOGGED};
 use crate::counters::Requests;
+use crate::keys::CustomerKey;
 use crate::ops::key_uses::KeyUses;
 use crate::ops::refusal::{Refusal, Retry};
 use crate::ops::requester::{Arrival, Requester};
@@ -62,6 +63,8 @@ pub(super) struct Asked {
     pub(super) id: u32,
     pub(super) arrived: Option<Arrived>,
     pub(super) following: Option<mpsc::Receiver<Following>>,
+    /// The client's own, for the object (SSE-C).
+    pub(super) customer_key: Option<CustomerKey>,
     /// What carried its shards.
     pub(super) transports: Transports,
     /// When it came.
@@ -86,6 +89,7 @@ impl Asked {
             id,
             arrived,
             following: None,
+            customer_key: None,
             transports: Transports::default(),
             begun: Instant::now(),
             about: About::default(),

@@ -14,6 +14,7 @@ mod buckets;
 mod channel;
 mod context;
 mod counted;
+mod encryption;
 mod following;
 mod listing;
 mod login;

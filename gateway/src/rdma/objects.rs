@@ -2,10 +2,11 @@
 
 use super::body::{Body, Expected};
 use super::context::{Asked, Context, Last};
+use super::encryption;
 use super::memory::Permit;
+use crate::keys::CustomerKey;
 use crate::ops::conditions::{Conditions, IfRange, Tag};
 use crate::ops::delete::{self, Deleted, Deletion};
-use crate::ops::encryption::asked::{self, is_about};
 use crate::ops::encryption::{Encrypting, tells_checksums, told};
 use crate::ops::headers::{check_size, is_kept};
 use crate::ops::reading::{self, Known, Opened};
@@ -48,9 +49,7 @@ pub(super) fn asking(
     let header = |name: &str| headers.get(name);
     let actions = actions::of(operation, version.is_some()).unwrap_or_default();
     let actions = [actions, &actions::of_headers(header)].concat();
-    // What a session carries is not encrypted.
-    let mut known = vec![("aws:SecureTransport".to_owned(), "false".to_owned())];
-    known.extend(facts::of_version(version));
+    let mut known = facts::of_version(version);
     known.extend(facts::of_headers(header));
     known.extend(facts::of_creation(operation));
     wants.asking(&actions, key).knowing(known)
@@ -78,13 +77,6 @@ pub(super) fn kept(headers: Headers) -> Result<Headers, Refusal> {
     Ok(headers)
 }
 
-/// Takes what headers say of encryption out of them. Nobody may send a key over a session that is not encrypted.
-pub(super) fn asked_encryption(headers: &mut Headers) -> Result<Option<crate::keys::Asked>, Refusal> {
-    let asked = asked::of_new(|name| headers.get(name), false)?;
-    headers.0.retain(|(name, _)| !is_about(name));
-    Ok(asked)
-}
-
 /// A name that HTTP can answer with later (RFC 9110, section 5.1), in lower case.
 fn is_header_name(name: &str) -> bool {
     name.bytes()
@@ -107,7 +99,7 @@ fn version_of(versions: Versions<'_>) -> Result<Option<VersionRef>, Refusal> {
     text.parse().map(Some).map_err(refused)
 }
 
-fn asked(read: Read, versions: Versions<'_>) -> Result<reading::Asked, Refusal> {
+fn asked(read: Read, versions: Versions<'_>, key: Option<CustomerKey>) -> Result<reading::Asked, Refusal> {
     let tag = |tag| match tag {
         native::Tag::Any => Tag::Any,
         native::Tag::OneOf(tags) => Tag::OneOf(tags),
@@ -137,7 +129,7 @@ fn asked(read: Read, versions: Versions<'_>) -> Result<reading::Asked, Refusal> 
         }
     };
     let version = version_of(versions)?;
-    Ok(reading::Asked { version, wanted, conditions, if_range, key: None, checksums: false })
+    Ok(reading::Asked { version, wanted, conditions, if_range, key, checksums: false })
 }
 
 fn info(Known { manifest, attributes, version_id }: &Known, parts: Option<u32>) -> ObjectInfo {
@@ -159,13 +151,14 @@ impl<B: Backend> Context<B> {
     pub(super) async fn head(
         &self,
         wants: &Wants,
-        key: &str,
+        (key, versions): (&str, Versions<'_>),
         read: Read,
-        versions: Versions<'_>,
+        with: &mut Asked,
     ) -> Result<Answer, Refusal> {
-        let wants = &asking(wants, "HeadObject", Some(key), versions, &Headers::default());
+        let wants = asking(wants, "HeadObject", Some(key), versions, &Headers::default());
+        let wants = &wants.knowing(encryption::facts_of(with.customer_key.as_ref()));
         let key = object_key(key)?;
-        let asked = asked(read, versions)?;
+        let asked = asked(read, versions, with.customer_key.take())?;
         match asked.head(&self.shared.backend, wants, &key).await? {
             Opened::NotModified(known) => {
                 Ok(Answer::NotModified { object: self.unread(wants, &known, None) })
@@ -212,9 +205,10 @@ impl<B: Backend> Context<B> {
         (read, into): (Read, Option<Remote>),
         with: &mut Asked,
     ) -> Result<(Answer, Last), Refusal> {
-        let wants = &asking(wants, "GetObject", Some(key), versions, &Headers::default());
+        let wants = asking(wants, "GetObject", Some(key), versions, &Headers::default());
+        let wants = &wants.knowing(encryption::facts_of(with.customer_key.as_ref()));
         let key = object_key(key)?;
-        let asked = asked(read, versions)?;
+        let asked = asked(read, versions, with.customer_key.take())?;
         let (wanted, reading) = match asked.get(&self.shared.backend, wants, &key).await? {
             Opened::NotModified(known) => {
                 return Ok((Answer::NotModified { object: self.unread(wants, &known, None) }, None));
@@ -254,7 +248,8 @@ impl<B: Backend> Context<B> {
         asked: &mut Asked,
     ) -> Result<Answer, Refusal> {
         let wants = asking(wants, "PutObject", Some(key), Versions::None, &headers);
-        let asked_encryption = asked_encryption(&mut headers)?;
+        let wants = wants.knowing(encryption::facts_of(asked.customer_key.as_ref()));
+        let asked_encryption = encryption::of_new(&mut headers, asked.customer_key.take())?;
         let mut headers = kept(headers)?;
         let precondition = precondition(precondition_given);
         let wants = &wants.knowing(facts::of_precondition(&precondition));

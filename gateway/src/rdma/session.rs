@@ -19,8 +19,8 @@ use std::time::Duration;
 use tenfour_metadata::api::Config;
 use tenfour_rdma::{Connection, ConnectionError, OperationError, Provider, Received};
 use tenfour_types::native::{
-    self, Answer, FrameError, GATEWAY_STOPS, How, Opener, Operation, REQUESTS_MAX, Request, SESSION_MS_MAX,
-    SessionKeys, ToClient, ToGateway, Versions, Welcome, slot_body_offset,
+    self, Answer, CustomerKey, FrameError, GATEWAY_STOPS, How, Opener, Operation, REQUESTS_MAX, Request,
+    SESSION_MS_MAX, SessionKeys, ToClient, ToGateway, Versions, Welcome, slot_body_offset,
 };
 use tenfour_types::{DecodeError, Scaled};
 use thiserror::Error;
@@ -85,7 +85,7 @@ impl<B: Backend> Session<B> {
         outgoing.send(&ToClient::Welcome(welcome)).await.ok()?;
         let context = Context {
             shared,
-            requester: client.requester.clone(),
+            requester: client.requester.clone().over(connection.is_encrypted()),
             outgoing,
             lender,
             part_lists: Semaphore::new(super::uploads::PART_LISTS_MAX),
@@ -170,12 +170,13 @@ impl<B: Backend> Session<B> {
             return Err(End::Protocol("something follows a message"));
         }
         match native::request::decode(message)? {
-            ToGateway::Request { id, request } if !comes_here(&request.operation) => {
-                self.request(id, request, None)
-            }
-            ToGateway::Request { .. } => {
+            ToGateway::Request { request, .. } | ToGateway::RequestWithKey { request, .. }
+                if comes_here(&request.operation) =>
+            {
                 Err(End::Protocol("the bytes of a PUT are said to be here, and are not"))
             }
+            ToGateway::Request { id, request } => self.request(id, (request, None), None),
+            ToGateway::RequestWithKey { id, request, key } => self.request(id, (request, Some(key)), None),
             ToGateway::Written { id, chunk } => self.follows(id, Following::Written(chunk)),
             ToGateway::MoreParts { id, parts } => self.follows(id, Following::Parts(parts)),
             ToGateway::MoreEntries { id, messages } => self.follows(id, Following::Entries(messages)),
@@ -189,18 +190,25 @@ impl<B: Backend> Session<B> {
             sealed.get(..bytes as usize).ok_or(End::Protocol("more was written than a slot holds"))?;
         let (message, _) = self.opener.open(written)?;
         let begin = slot_body_offset(message.len());
-        let ToGateway::Request { id, request } = native::request::decode(message)? else {
-            return Err(End::Protocol("a slot holds no request"));
+        let (id, request, key) = match native::request::decode(message)? {
+            ToGateway::Request { id, request } => (id, request, None),
+            ToGateway::RequestWithKey { id, request, key } => (id, request, Some(key)),
+            _ => return Err(End::Protocol("a slot holds no request")),
         };
         let content = if comes_here(&request.operation) { begin..written.len() } else { 0..0 };
         if content.start > content.end {
             return Err(End::Protocol("a slot is cut off"));
         }
         let arrived = Arrived { index: index as u16, buffer: sealed.into_buffer(), content };
-        self.request(id, request, Some(arrived))
+        self.request(id, (request, key), Some(arrived))
     }
 
-    fn request(&mut self, id: u32, request: Request, arrived: Option<Arrived>) -> Result<(), End> {
+    fn request(
+        &mut self,
+        id: u32,
+        (request, key): (Request, Option<CustomerKey>),
+        arrived: Option<Arrived>,
+    ) -> Result<(), End> {
         let (follower, following) = match Follows::of(&request.operation) {
             Some(kind) => {
                 let (sender, following) = mpsc::channel(kind.queued_max());
@@ -230,6 +238,10 @@ impl<B: Backend> Session<B> {
             };
             if is_stopping {
                 return context.finish(asked, Err(stops()), None).await;
+            }
+            match context.customer_key(&request, key) {
+                Ok(key) => asked.customer_key = key,
+                Err(refusal) => return context.finish(asked, Err(refusal), None).await,
             }
             let (result, last) = context.answer(request, &mut asked).await;
             context.finish(asked, result, last).await;
@@ -273,7 +285,7 @@ impl<B: Backend> Context<B> {
             Operation::Get { read, into } => {
                 return Box::pin(self.get(&wants, (&key, versions), (read, into), asked)).await;
             }
-            Operation::Head(read) => Box::pin(self.head(&wants, &key, read, versions)).await,
+            Operation::Head(read) => Box::pin(self.head(&wants, (&key, versions), read, asked)).await,
             Operation::Put { headers, precondition, content } => {
                 Box::pin(self.put(&wants, (&key, versions), (headers, precondition), content, asked)).await
             }
@@ -288,7 +300,7 @@ impl<B: Backend> Context<B> {
                 }
             }
             Operation::CreateUpload { headers, checksum } => {
-                Box::pin(self.create_upload(&wants, &key, headers, checksum)).await
+                Box::pin(self.create_upload(&wants, &key, headers, checksum, asked)).await
             }
             Operation::UploadPart { upload, number, content } => {
                 Box::pin(self.upload_part(&wants, &key, (&upload, number), content, asked)).await

@@ -1,8 +1,9 @@
 //! Multipart uploads.
 
 use super::context::{Asked, Context};
+use super::encryption;
 use super::following::Following;
-use super::objects::{asked_encryption, asking, kept, object_key, precondition};
+use super::objects::{asking, kept, object_key, precondition};
 use crate::ops::checksum::combines;
 use crate::ops::encryption::Encrypting;
 use crate::ops::refusal::{Refusal, slow_down};
@@ -39,6 +40,7 @@ impl<B: Backend> Context<B> {
         key: &str,
         mut headers: Headers,
         checksum: Option<(ChecksumKind, bool)>,
+        with: &mut Asked,
     ) -> Result<Answer, Refusal> {
         match checksum {
             Some((kind, true)) if !combines(kind) => {
@@ -51,8 +53,9 @@ impl<B: Backend> Context<B> {
             }
             _ => {}
         }
-        let wants = &asking(wants, "CreateMultipartUpload", Some(key), Versions::None, &headers);
-        let asked = asked_encryption(&mut headers)?;
+        let wants = asking(wants, "CreateMultipartUpload", Some(key), Versions::None, &headers);
+        let wants = &wants.knowing(encryption::facts_of(with.customer_key.as_ref()));
+        let asked = encryption::of_new(&mut headers, with.customer_key.take())?;
         let headers = kept(headers)?;
         let key = object_key(key)?;
         retention::admit(&self.shared.backend, wants, &headers).await?;
@@ -70,6 +73,7 @@ impl<B: Backend> Context<B> {
         asked: &mut Asked,
     ) -> Result<Answer, Refusal> {
         let wants = asking(wants, "UploadPart", Some(key), Versions::None, &Headers::default());
+        let wants = wants.knowing(encryption::facts_of(asked.customer_key.as_ref()));
         let wants = &upload::knowing(&self.shared.backend, wants, key, upload).await;
         let (key, upload) = (object_key(key)?, upload_id(upload)?);
         if !(1..=PARTS_MAX).contains(&number) {
@@ -79,7 +83,8 @@ impl<B: Backend> Context<B> {
         let view = upload::parts(&self.shared.backend, wants, &key, upload, 0, 1).await?.upload;
         let chosen = content.checksum.as_ref().map(|given| given.kind).or(content.keep);
         let kind = upload::kept_kind(&view, chosen)?;
-        let encrypting = Encrypting::part(&self.shared.backend, wants, &view.headers, None).await?;
+        let encrypting =
+            Encrypting::part(&self.shared.backend, wants, &view.headers, asked.customer_key.take()).await?;
         let to = Destination::Part { key, upload, number };
         let stored = self.store(wants, (to, &encrypting), content, kind, asked).await?;
         let Summary { etag, checksums } = stored.summary;

@@ -30,6 +30,7 @@ mod http_xml;
 mod lifecycle;
 mod native_calls;
 mod native_cluster;
+mod native_customer_keys;
 mod native_encryption;
 mod native_front;
 mod native_versions;

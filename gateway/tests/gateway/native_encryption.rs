@@ -6,7 +6,7 @@ mod recorder;
 use crate::native_front::{ALICE, model, store};
 use crate::support::door::{Door, domain, knock};
 use recorder::Recorder;
-use tenfour_client::native::{Client, ClientConfig, Error, GetOptions};
+use tenfour_client::native::{Client, ClientConfig, CustomerKey, Error, GetOptions};
 use tenfour_rdma::{
     ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, Provider, Received,
 };
@@ -41,6 +41,21 @@ async fn objects_and_their_names_are_read_by_nobody_else() {
         assert_eq!(recorder.pieces_of(&text) > 0, is_read, "{encryption}");
         assert_eq!(recorder.pieces_of(key.as_bytes()) > 0, is_read, "{encryption}");
     }
+    door.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_with_a_key_encrypts_on_one_host_too() {
+    let door = Door::open(model().await, |_| {}).await;
+    let Endpoint::Tcp(address) = door.at(Provider::Tcp) else { panic!("not over TCP") };
+    let (recorder, key) = (Recorder::before(address).await, *blake3::hash(b"a key").as_bytes());
+    let customer_key = Some(CustomerKey(key));
+    let client = Client::connect(ClientConfig { customer_key, ..config(Endpoint::Tcp(recorder.at), Auto) });
+    let client = client.await.unwrap();
+    // In a slot, and in a message.
+    store(&client, "k", b"hello").await.unwrap();
+    client.head_object("photos", "k", &GetOptions::default()).await.unwrap();
+    assert_eq!(recorder.pieces_of(&key), 0);
     door.stop().await;
 }
 

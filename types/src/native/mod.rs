@@ -25,8 +25,8 @@ pub use answer::{Answer, Entry, ObjectInfo, Refusal, Retry, Slot, ToClient, Vers
 pub use frame::{FrameError, HEAD_BYTES, Opener, Sealer};
 pub use login::{Greeting, Login, LoginAnswer, SessionKeys};
 pub use request::{
-    Conditions, Content, From, How, IfRange, NamedPart, Operation, Precondition, Range, Read, Request, Tag,
-    ToGateway,
+    Conditions, Content, CustomerKey, From, How, IfRange, NamedPart, Operation, Precondition, Range, Read,
+    Request, Tag, ToGateway,
 };
 pub use versions::Versions;
 

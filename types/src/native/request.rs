@@ -3,6 +3,8 @@
 
 use crate::{Checksum, ChecksumKind, DecodeError, ETag, Headers, Remote, Wire};
 use serde::{Deserialize, Serialize};
+use std::fmt;
+use zeroize::Zeroize as _;
 
 /// A message to a gateway.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -35,6 +37,32 @@ pub enum ToGateway {
         /// How many more.
         messages: u32,
     },
+    /// A [`ToGateway::Request`] of an object that is encrypted by a key of the client's (SSE-C). Over encrypted connections alone, which no gateway
+    /// has that does not know this message.
+    RequestWithKey {
+        /// Of no other request of this connection that is unanswered.
+        id: u32,
+        /// What; one that [takes a key](Request::takes_customer_key).
+        request: Request,
+        /// The object's.
+        key: CustomerKey,
+    },
+}
+
+/// A key for AES-256 that only the client has (SSE-C): the cluster never stores it. It is never printed, and cleared when it is dropped.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CustomerKey(pub [u8; 32]);
+
+impl Drop for CustomerKey {
+    fn drop(&mut self) {
+        self.0.zeroize();
+    }
+}
+
+impl fmt::Debug for CustomerKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("CustomerKey(…)")
+    }
 }
 
 impl Wire for ToGateway {
@@ -57,6 +85,23 @@ pub struct Request {
     pub expected_owner: Option<String>,
     /// What to do.
     pub operation: Operation,
+}
+
+impl Request {
+    /// Whether it needs the key of an object that is encrypted by a [`CustomerKey`].
+    pub fn takes_customer_key(&self) -> bool {
+        match self.operation {
+            Operation::Head(_)
+            | Operation::Get { .. }
+            | Operation::Put { .. }
+            | Operation::CreateUpload { .. }
+            | Operation::UploadPart { .. } => super::buckets::named(&self.bucket).is_none(),
+            Operation::Delete { .. }
+            | Operation::List { .. }
+            | Operation::CompleteUpload { .. }
+            | Operation::AbortUpload { .. } => false,
+        }
+    }
 }
 
 /// What to do.

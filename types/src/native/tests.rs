@@ -132,6 +132,10 @@ fn to_gateway() -> impl Strategy<Value = ToGateway> {
                 request: Request { bucket, key, expected_owner, operation },
             }
         ),
+        (any::<u32>(), operations(), any::<[u8; 32]>()).prop_map(|(id, operation, key)| {
+            let request = Request { bucket: "b".into(), key: "k".into(), expected_owner: None, operation };
+            ToGateway::RequestWithKey { id, request, key: super::CustomerKey(key) }
+        }),
         (any::<u32>(), any::<u32>()).prop_map(|(id, chunk)| ToGateway::Written { id, chunk }),
         (any::<u32>(), parts()).prop_map(|(id, parts)| ToGateway::MoreParts { id, parts }),
         (any::<u32>(), any::<u32>()).prop_map(|(id, messages)| ToGateway::MoreEntries { id, messages }),

@@ -43,7 +43,7 @@ const OF_VERSIONS: [&str; 10] = [
     "x-amz-server-side-encryption-customer-algorithm",
 ];
 /// Headers that become a version's tags, lock and storage class, or say how it is to be encrypted. Keys of clients (SSE-C) are not among them: what
-/// this client says can be read on the way.
+/// this client says over HTTP can be read on the way.
 const ATTRIBUTES: [&str; 9] = [
     "x-amz-tagging",
     "x-amz-storage-class",

@@ -21,9 +21,17 @@ pub(in crate::native) struct Call {
 }
 
 impl Call {
+    /// The message that makes the request.
+    pub(in crate::native) fn message(&self, request: Request) -> ToGateway {
+        match self.link.customer_key.as_ref().filter(|_| request.takes_customer_key()) {
+            Some(key) => ToGateway::RequestWithKey { id: self.id, request, key: key.clone() },
+            None => ToGateway::Request { id: self.id, request },
+        }
+    }
+
     /// Sends the request.
     pub(in crate::native) async fn send(&mut self, request: Request) -> Result<(), Failure> {
-        let message = ToGateway::Request { id: self.id, request };
+        let message = self.message(request);
         self.link.send(&message).await.map_err(|error| self.not_sent(error))?;
         self.sent = true;
         Ok(())

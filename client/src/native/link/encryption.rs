@@ -5,8 +5,8 @@ use crate::native::config::ClientConfig;
 use crate::native::error::Error;
 use tenfour_rdma::Connection;
 use tenfour_types::WireEncryption;
-use tenfour_types::native::Greeting;
 use tenfour_types::native::login::Carrier;
+use tenfour_types::native::{CustomerKey, Greeting};
 
 /// That of a client which may encrypt.
 pub(super) fn greeting(nonce: [u8; 32], config: &ClientConfig) -> Greeting {
@@ -18,4 +18,17 @@ pub(super) fn carrier(connection: &Connection, theirs: &Greeting) -> Result<Carr
     let (name, binding) = (connection.provider().to_string(), connection.channel_binding());
     let carrier = Carrier::new(&name, binding, connection.wanted_encryption(), theirs);
     carrier.ok_or(Error::Untrusted("somebody between it and this client keeps them from encrypting"))
+}
+
+/// The key that goes with requests, if the client has one: never where others could read it.
+pub(super) fn customer_key(
+    connection: &Connection,
+    config: &ClientConfig,
+) -> Result<Option<CustomerKey>, Error> {
+    match &config.customer_key {
+        Some(_) if !connection.is_encrypted() => {
+            Err(Error::Untrusted("it does not encrypt, and would be sent a key"))
+        }
+        key => Ok(key.clone()),
+    }
 }

@@ -40,7 +40,7 @@ impl World {
             .unwrap();
         let slots = vec![Slot { index: 0, remote: slot.remote() }];
         let welcome = Welcome { slots, requests_max: 8, carrier: "tcp".to_owned() };
-        let link = Link::start(ours.unwrap(), [1; 32], Opener::new([2; 32]), welcome);
+        let link = Link::start(ours.unwrap(), (Sealer::new([1; 32]), Opener::new([2; 32])), welcome, None);
         if config.endpoints.is_empty() {
             config.endpoints = vec![at];
         }

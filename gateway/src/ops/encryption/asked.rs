@@ -57,6 +57,13 @@ fn invalid(text: impl Into<String>) -> Refusal {
     Refusal::new("InvalidArgument", text.into())
 }
 
+/// What is said to who gives a key of its own, and asks for one of the cluster's too.
+pub fn two_modes() -> Refusal {
+    invalid(
+        "Server Side Encryption with Customer provided key is incompatible with the encryption method specified",
+    )
+}
+
 /// How a new object is to be encrypted; `None` when its request does not say. `is_secret`: nobody on the way could read a key.
 pub fn of_new<T: AsRef<str>>(
     header: impl Fn(&str) -> Option<T>,
@@ -66,8 +73,7 @@ pub fn of_new<T: AsRef<str>>(
     let (method, key_id, context) = (header(METHOD), header(KEY_ID), header(CONTEXT));
     if let Some(key) = customer_key(header, OWN, is_secret)? {
         if method.is_some() || key_id.is_some() {
-            let text = "Server Side Encryption with Customer provided key is incompatible with the encryption method specified";
-            return Err(invalid(text));
+            return Err(two_modes());
         }
         return Ok(Some(Asked::Customer(key)));
     }

@@ -1,0 +1,191 @@
+//! Keys of clients (SSE-C) over RDMA: the same objects as over HTTP, and never over a connection that others can read.
+
+use crate::native_cluster::body;
+use crate::native_front::{ALICE, BOTH, model, store};
+use crate::support::client::Call;
+use crate::support::door::{Door, Raw};
+use crate::support::front::serve;
+use crate::support::harness::{Cluster, pattern};
+use crate::support::model::Model;
+use serde_json::{Value, json};
+use std::sync::Arc;
+use tenfour_client::native::{
+    Client, ClientConfig, CompleteOptions, CustomerKey, Error, GetOptions, Headers, NamedPart, Precondition,
+    PutOptions, Range, WireEncryption,
+};
+use tenfour_gateway::GatewayConfig;
+use tenfour_gateway::ops::Backend as _;
+use tenfour_gateway::ops::encryption::EncryptionRules;
+use tenfour_gateway::ops::requester::POLICY;
+use tenfour_metadata::api::cluster::BucketSettings;
+use tenfour_rdma::Provider;
+use tenfour_types::native::{Operation, Read, Request, ToClient, ToGateway};
+
+const ROOT: (&str, &str) = ("root", "secret");
+const KEY: CustomerKey = CustomerKey([0; 32]);
+const ALGORITHM: &str = "x-amz-server-side-encryption-customer-algorithm";
+
+async fn with_key(config: ClientConfig, key: CustomerKey) -> Result<Client, Error> {
+    Client::connect(ClientConfig { customer_key: Some(key), ..config }).await
+}
+
+/// The same key, as HTTP has it.
+fn by_http(method: &'static str, key: &str) -> Call {
+    Call::new(method, &format!("/bucket/{key}"), ROOT)
+        .header(ALGORITHM, "AES256")
+        .header("x-amz-server-side-encryption-customer-key", "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=")
+        .header("x-amz-server-side-encryption-customer-key-md5", "cLyPS3KoaSFGi/joRB3OUQ==")
+}
+
+async fn read(client: &Client, (bucket, key): (&str, &str), range: Range) -> Result<Vec<u8>, Error> {
+    let (into, options) = (client.buffer(6 << 20).await?, GetOptions { range, ..GetOptions::default() });
+    let (buffer, got) = client.get_object(bucket, key, into, &options).await;
+    Ok(buffer.unwrap()[..got?.bytes].to_vec())
+}
+
+fn code<T>(result: Result<T, Error>) -> String {
+    result
+        .err()
+        .map_or("none".to_owned(), |error| error.code().map_or_else(|| error.to_string(), str::to_owned))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn objects_and_parts_are_read_by_their_key_alone_over_rdma_and_http() {
+    let cluster = Cluster::start(14, 1).await;
+    let encryption = EncryptionRules { customer_keys_in_plain: true, ..EncryptionRules::default() };
+    let gateway = cluster.gateway_with(GatewayConfig { encryption, ..cluster.gateway_config() }).await;
+    let ((http, serving), door) = (serve(&gateway).await, Door::at_gateway(gateway.clone()).await);
+    let (bytes, plain) = (pattern(1, (5 << 20) + 70_000), PutOptions::default());
+    let stored = by_http("PUT", "theirs").body("hello").send(http).await;
+    assert!(stored.status.is_success(), "{}", stored.text());
+    for provider in BOTH {
+        let client = with_key(door.config(provider, ROOT), KEY).await.unwrap();
+        let other = with_key(door.config(provider, ROOT), CustomerKey([1; 32])).await.unwrap();
+        let without = door.client(provider, ROOT).await;
+        assert_eq!(read(&client, ("bucket", "theirs"), Range::All).await.unwrap(), b"hello");
+
+        // In a slot, with others in a stripe, in a stripe of its own, and in parts.
+        for length in [0, 1000, 70_000, 1 << 20] {
+            let content = body(&client, &bytes[..length]).await;
+            client.put_object("bucket", &length.to_string(), &content, &plain).await.unwrap();
+        }
+        let key = &bytes.len().to_string();
+        let upload = client.create_upload("bucket", key, &Headers::default(), None).await.unwrap();
+        let mut parts = Vec::new();
+        for (number, part) in (1..).zip(bytes.chunks(5 << 20)) {
+            for stranger in [&other, &without] {
+                let content = body(stranger, b"x").await;
+                let refused = stranger.upload_part("bucket", key, &upload, number, &content, &plain).await;
+                assert_eq!(code(refused), "InvalidRequest");
+            }
+            let content = body(&client, part).await;
+            let stored = client.upload_part("bucket", key, &upload, number, &content, &plain).await;
+            parts.push(NamedPart { number, etag: stored.unwrap().etag, checksum: None });
+        }
+        client.complete_upload("bucket", key, &upload, &parts, &CompleteOptions::default()).await.unwrap();
+
+        for length in [0, 1000, 70_000, 1 << 20, bytes.len()] {
+            let (key, all) = (&*length.to_string(), GetOptions::default());
+            assert!(read(&client, ("bucket", key), Range::All).await.unwrap() == bytes[..length], "{key}");
+            assert!(by_http("GET", key).send(http).await.body.unwrap() == bytes[..length], "{key}");
+            let head = client.head_object("bucket", key, &all).await.unwrap();
+            assert_eq!(
+                (head.object.size, head.object.headers.get(ALGORITHM)),
+                (length as u64, Some("AES256"))
+            );
+            for (stranger, refused) in [(&other, "AccessDenied"), (&without, "InvalidRequest")] {
+                assert_eq!(code(read(stranger, ("bucket", key), Range::All).await), refused, "{key}");
+                assert_eq!(code(stranger.head_object("bucket", key, &all).await), refused, "{key}");
+            }
+        }
+        let seam = Range::From((5 << 20) - 2, Some((5 << 20) + 2));
+        assert_eq!(read(&client, ("bucket", key), seam).await.unwrap(), bytes[(5 << 20) - 2..(5 << 20) + 2]);
+
+        without.put_object("bucket", "plain", &body(&without, b"x").await, &plain).await.unwrap();
+        assert_eq!(code(read(&client, ("bucket", "plain"), Range::All).await), "InvalidRequest");
+        for (header, refused) in
+            [("x-amz-server-side-encryption", "InvalidArgument"), (ALGORITHM, "InvalidRequest")]
+        {
+            let headers = Headers(vec![(header.to_owned(), "AES256".to_owned())]);
+            let (content, options) =
+                (body(&client, b"x").await, PutOptions { headers, ..PutOptions::default() });
+            assert_eq!(code(client.put_object("bucket", "both", &content, &options).await), refused);
+        }
+        // What needs no key goes without.
+        client.create_bucket("another").await.unwrap();
+        client.delete_object("bucket", "plain", &Precondition::None).await.unwrap();
+    }
+    door.is_empty_again().await;
+    door.stop().await;
+    serving.abort();
+    gateway.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_key_is_sent_or_taken_in_plain_text() {
+    let door = Door::open(model().await, |config| config.encryption = WireEncryption::Never).await;
+    for provider in BOTH {
+        let config = || door.config(provider, ALICE);
+        for (config, why) in [
+            (config(), "speaks plain text only"),
+            (ClientConfig { encryption: WireEncryption::Never, ..config() }, "`never`"),
+            (ClientConfig { fallback_http: Some("http://127.0.0.1:9".into()), ..config() }, "is plain text"),
+        ] {
+            let refused = code(with_key(config, KEY).await);
+            assert!(refused.contains(why), "{refused}");
+        }
+        let mut raw = Raw::enter(&door.at(provider), ALICE).await.ok().unwrap();
+        let operation = Operation::Head(Read::default());
+        let request = Request { bucket: "photos".into(), key: "k".into(), expected_owner: None, operation };
+        raw.send(&ToGateway::RequestWithKey { id: 1, request, key: KEY }).await;
+        let Some(ToClient::Reply { result: Err(refusal), .. }) = raw.receive().await else { panic!("taken") };
+        assert!(
+            refusal.code == "InvalidRequest" && refusal.message.contains("encrypted connection"),
+            "{refusal}"
+        );
+    }
+    door.stop().await;
+}
+
+/// Has the bucket deny everything to its objects on this condition.
+async fn deny(model: &Model, condition: Value) {
+    let statement = json!({
+        "Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": "arn:aws:s3:::photos/*", "Condition": condition,
+    });
+    let policy = json!({ "Version": "2012-10-17", "Statement": [statement] }).to_string();
+    model.change(|config| {
+        let documents = [(POLICY.to_owned(), policy)].into();
+        let settings = Arc::new(BucketSettings { documents, ..BucketSettings::default() });
+        config.settings = config.buckets.values().map(|bucket| (bucket.id, settings.clone())).collect();
+    });
+    model.refresh_config().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn policies_can_demand_an_encrypted_connection_and_a_key() {
+    let model = model().await;
+    let door = Door::open(model.clone(), |_| {}).await;
+    let config = || door.config(Provider::Tcp, ALICE);
+    let clients = [
+        Client::connect(config()).await.unwrap(),
+        Client::connect(ClientConfig { encryption: WireEncryption::Always, ..config() }).await.unwrap(),
+        with_key(config(), KEY).await.unwrap(),
+    ];
+    for (condition, expected) in [
+        (json!({ "Bool": { "aws:SecureTransport": "false" } }), ["AccessDenied", "none", "none"]),
+        (
+            json!({ "StringNotEquals": { format!("s3:{ALGORITHM}"): "AES256" } }),
+            ["AccessDenied", "AccessDenied", "none"],
+        ),
+    ] {
+        deny(&model, condition.clone()).await;
+        for (client, expected) in clients.iter().zip(expected) {
+            assert_eq!(code(store(client, "k", b"hello").await), expected, "{condition}");
+            assert_eq!(code(read(client, ("photos", "k"), Range::All).await), expected, "{condition}");
+            let begun = client.create_upload("photos", "k", &Headers::default(), None).await;
+            assert_eq!(code(begun), expected, "{condition}");
+        }
+    }
+    drop(clients);
+    door.stop().await;
+}
