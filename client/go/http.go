@@ -58,6 +58,18 @@ func NewClient(config Config) (*Client, error) {
 	if err != nil || base.Host == "" || (base.Scheme != "http" && base.Scheme != "https") {
 		return nil, invalid(strconv.Quote(config.HTTP) + " is not the URL of an S3 endpoint (expected something like http://127.0.0.1:9000)")
 	}
+	if config.CustomerKey != nil {
+		return nil, invalid("this build sends no CustomerKey: build with cgo and libtenfour, or use another S3 client over HTTPS")
+	}
+	switch config.WireEncryption {
+	case "", "auto", "never":
+	case "always":
+		if base.Scheme != "https" {
+			return nil, invalid("WireEncryption is always, and " + config.HTTP + " is plain text")
+		}
+	default:
+		return nil, invalid("WireEncryption " + strconv.Quote(config.WireEncryption) + ": it is auto, always or never")
+	}
 	if config.AccessKey == "" && config.SessionToken == "" {
 		config.SessionToken = os.Getenv("AWS_SESSION_TOKEN")
 	}

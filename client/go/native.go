@@ -174,6 +174,12 @@ func NewClient(config Config) (*Client, error) {
 		patience_ms:        milliseconds(config.Patience),
 		attempts:           C.uint32_t(natural(config.Attempts)),
 		overwrite:          C.bool(config.Overwrite),
+		wire_encryption:    given.text(config.WireEncryption),
+	}
+	if config.CustomerKey != nil {
+		key := C.CBytes(config.CustomerKey[:])
+		given.held = append(given.held, key)
+		options.customer_key = (*C.uint8_t)(key)
 	}
 	if given.err != nil {
 		return nil, given.err

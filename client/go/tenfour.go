@@ -46,6 +46,10 @@ type Config struct {
 	Attempts int
 	// Overwrite has changes without a condition sent again though their outcome is unknown: for keys that nobody else writes.
 	Overwrite bool
+	// WireEncryption is "always", which excludes HTTP, "never", or by default "auto": over tcp between hosts, and where the gateway wants it.
+	WireEncryption string
+	// CustomerKey encrypts all objects that are stored and read (SSE-C), as with "always". The cluster does not keep it.
+	CustomerKey *[32]byte
 	// Calls run at once, and others wait; 64 by default. Each takes a thread.
 	Calls int
 }

@@ -48,6 +48,32 @@ func isKind(t *testing.T, err error, kind Kind) *Error {
 	return failure
 }
 
+func TestCustomerKey(t *testing.T) {
+	without, ctx := connected(t), context.Background()
+	address, key := os.Getenv("TENFOUR_ADDRESS"), &[32]byte{1, 2, 3}
+	if strings.HasPrefix(address, "http") {
+		for _, config := range []Config{{HTTP: address, CustomerKey: key}, {HTTP: address, WireEncryption: "always"}} {
+			if _, err := NewClient(config); err == nil {
+				t.Fatalf("%+v would speak plain text", config)
+			}
+		}
+		return
+	}
+	client, err := NewClient(Config{Endpoints: []string{address}, CustomerKey: key})
+	must(t, err)
+	defer client.Close()
+	_, err = client.PutObject(ctx, bucket, "own", []byte("hello"), nil)
+	must(t, err)
+	defer client.DeleteObject(ctx, bucket, "own", nil)
+	got, err := client.ReadObject(ctx, bucket, "own", nil)
+	must(t, err)
+	if string(got) != "hello" {
+		t.Fatalf("%q came back", got)
+	}
+	_, err = without.ReadObject(ctx, bucket, "own", nil)
+	isKind(t, err, InvalidRequest)
+}
+
 func TestObjects(t *testing.T) {
 	client, ctx := connected(t), context.Background()
 	for _, key := range []string{"a b+c&d/ä", "../dots/./..", "100%25"} {

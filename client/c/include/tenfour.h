@@ -120,6 +120,8 @@ typedef struct tenfour_client_options {
     uint32_t patience_ms;          /* a gateway that is away is waited for so long; 60 s */
     uint32_t attempts;             /* of a call, when that was not enough; 5. With 1 nothing is sent again */
     bool overwrite;                /* send changes without a condition again though their outcome is unknown: where nobody else writes the same keys */
+    const char *wire_encryption;   /* "always", which excludes `http`; "never"; NULL or "auto": over tcp between hosts, and where the gateway wants it */
+    const uint8_t *customer_key;   /* 32 bytes by which all objects are stored and read (SSE-C), as with "always"; the cluster does not keep them. NULL: none */
 } tenfour_client_options;
 
 TENFOUR_RESULT tenfour_error *tenfour_client_new(const tenfour_client_options *options, tenfour_client **client);

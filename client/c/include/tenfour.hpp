@@ -15,6 +15,7 @@
 
 #include "tenfour.h"
 
+#include <array>
 #include <chrono>
 #include <cstddef>
 #include <functional>
@@ -90,6 +91,8 @@ struct Config {
     std::chrono::milliseconds connect_timeout{0}, answer_timeout{0}, patience{0}; /* 0: the defaults of tenfour.h */
     std::uint32_t attempts = 0;
     bool overwrite = false;
+    std::string wire_encryption{};                              /* auto, always or never */
+    std::optional<std::array<std::uint8_t, 32>> customer_key{}; /* SSE-C */
 };
 
 using Headers = std::map<std::string, std::string>;
@@ -232,6 +235,8 @@ class Client {
         options.patience_ms = static_cast<std::uint32_t>(config.patience.count());
         options.attempts = config.attempts;
         options.overwrite = config.overwrite;
+        options.wire_encryption = detail::optional(config.wire_encryption);
+        options.customer_key = config.customer_key ? config.customer_key->data() : nullptr;
         tenfour_client *client = nullptr;
         detail::check(tenfour_client_new(&options, &client));
         client_.reset(client);

@@ -8,8 +8,8 @@ use crate::problem::Problem;
 use crate::raw::{Array, Options, Text};
 use std::time::Duration;
 use tenfour_client::native::{
-    ClientConfig, Conditions, ETag, Endpoint, From, GetOptions, Headers, ListOptions, Precondition,
-    PutOptions, Range, Tag, parse_etag,
+    ClientConfig, Conditions, CustomerKey, ETag, Endpoint, From, GetOptions, Headers, ListOptions,
+    Precondition, PutOptions, Range, Tag, parse_etag,
 };
 use tenfour_types::native::Versions;
 
@@ -33,6 +33,8 @@ pub struct ForClient {
     patience_ms: u32,
     attempts: u32,
     overwrite: u8,
+    wire_encryption: Text,
+    customer_key: Array<[u8; 32]>,
 }
 
 // SAFETY: as the header has it; zeros are numbers and NULL.
@@ -151,6 +153,10 @@ impl ForClient {
         if self.attempts > 0 {
             config.retry.attempts_max = self.attempts;
         }
+        if let Some(text) = self.wire_encryption.optional("wire_encryption")? {
+            config.encryption = text.parse().map_err(|error| Problem::argument(format!("wire_{error}")))?;
+        }
+        config.customer_key = self.customer_key.first().map(CustomerKey);
         Ok(config)
     }
 }

@@ -39,6 +39,12 @@ impl Text {
 pub struct Array<T>(*const T);
 
 impl<T: Copy> Array<T> {
+    /// A copy of the first, if there is an array.
+    pub fn first(self) -> Option<T> {
+        // SAFETY: the header asks for NULL, or for one at least.
+        (!self.0.is_null()).then(|| unsafe { *self.0 })
+    }
+
     /// A copy of so many.
     pub fn copied(self, count: usize, what: &str) -> Result<Vec<T>, Problem> {
         if count == 0 {

@@ -291,6 +291,31 @@ static tenfour_client *connected(const char *address) {
     return client;
 }
 
+static void keys_of_one_s_own(tenfour_client *without, const char *address) {
+    const uint8_t key[32] = {1, 2, 3};
+    const char *const endpoints[] = {address, NULL};
+    tenfour_client_options options = {.struct_size = sizeof options, .endpoints = endpoints, .wire_encryption = "yes"};
+    tenfour_client *client;
+    if (strncmp(address, "http", 4) == 0) {
+        options = (tenfour_client_options){.struct_size = sizeof options, .http = address, .customer_key = key};
+        fails(tenfour_client_new(&options, &client), TENFOUR_INVALID_REQUEST, "plain text");
+        return;
+    }
+    fails(tenfour_client_new(&options, &client), TENFOUR_INVALID_ARGUMENT, "wire_encryption");
+    options.wire_encryption = "never";
+    options.customer_key = key;
+    fails(tenfour_client_new(&options, &client), TENFOUR_INVALID_REQUEST, "never");
+    options.wire_encryption = NULL;
+    must(tenfour_client_new(&options, &client));
+    char read[5] = {0};
+    must(tenfour_put_object(client, BUCKET, "own", "hello", 5, NULL, NULL, NULL));
+    must(tenfour_get_object(client, BUCKET, "own", read, sizeof read, NULL, NULL, NULL));
+    HOLDS(memcmp(read, "hello", 5) == 0);
+    fails(tenfour_get_object(without, BUCKET, "own", read, sizeof read, NULL, NULL, NULL), TENFOUR_INVALID_REQUEST, "");
+    must(tenfour_delete_object(client, BUCKET, "own", NULL, NULL));
+    tenfour_client_free(client);
+}
+
 int main(int count, char **arguments) {
     HOLDS(count >= 2);
     tenfour_client *client = connected(arguments[1]);
@@ -303,6 +328,7 @@ int main(int count, char **arguments) {
         forks(client);
         uploads(client);
         listings(client);
+        keys_of_one_s_own(client, arguments[1]);
     } else {
         silence(client);
     }

@@ -11,8 +11,8 @@ use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_client::native::{
-    ClientConfig, ETag, Endpoint, Entry, Error, From as ListFrom, GetOptions, Headers, ListOptions,
-    Precondition, PutMode, PutOptions, VersionEntry, parse_etag,
+    ClientConfig, CustomerKey, ETag, Endpoint, Entry, Error, From as ListFrom, GetOptions, Headers,
+    ListOptions, Precondition, PutMode, PutOptions, VersionEntry, parse_etag,
 };
 use tenfour_types::limits::{PART_BYTES_MIN, PUT_BYTES_MAX};
 use tenfour_types::native::Versions;
@@ -57,6 +57,8 @@ impl NativeClient {
         patience_s: f64,
         overwrite: bool,
         traffic_class: u8,
+        wire_encryption: &str,
+        customer_key: Option<&[u8]>,
     ) -> PyResult<Self> {
         if pool_bytes < FIRST_BYTES {
             let told = format!("pool_bytes is {pool_bytes}: a client needs {FIRST_BYTES} at least");
@@ -72,6 +74,9 @@ impl NativeClient {
         config.endpoints = endpoints.map_err(|error| PyValueError::new_err(error.to_string()))?;
         (config.fallback_http, config.region, config.pool_bytes) = (http, region, pool_bytes);
         config.tunables.traffic_class = traffic_class;
+        config.encryption =
+            wire_encryption.parse().map_err(|error| PyValueError::new_err(format!("wire_{error}")))?;
+        config.customer_key = customer_key.map(key_of).transpose()?;
         config.connect_deadline = seconds(connect_timeout_s)?;
         config.answer_deadline = seconds(answer_timeout_s)?;
         (config.retry.attempts_max, config.retry.overwrite) = (attempts, overwrite);
@@ -382,6 +387,11 @@ fn info(read: ObjectRead) -> Info {
 
 fn etag(text: &str) -> PyResult<ETag> {
     parse_etag(text).ok_or_else(|| PyValueError::new_err(format!("{text:?} is no ETag")))
+}
+
+fn key_of(bytes: &[u8]) -> PyResult<CustomerKey> {
+    let told = |_| format!("customer_key has {} bytes: it is 32, neither in hex nor in base64", bytes.len());
+    bytes.try_into().map(CustomerKey).map_err(|error| PyValueError::new_err(told(error)))
 }
 
 fn seconds(number: f64) -> Result<Duration, PyErr> {

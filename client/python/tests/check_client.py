@@ -168,6 +168,30 @@ def objects_are_encrypted_as_is_asked(world):
 
 
 @check
+def objects_by_a_key_of_one_s_own_are_read_by_that_alone(world):
+    size, own = 5 << 20, pattern(12, 32)
+    data = pattern(13, size + 3)
+    for name in ("shm", "tcp"):
+        with world.client(name, part_bytes=size, customer_key=own) as client, world.client(name, customer_key=bytes(32)) as other:
+            for body in (b"", data[:1000], data[:size], data):
+                key = f"own-key/{name}/{len(body)}"
+                client.put_object(BUCKET, key, body)
+                assert client.get_object(BUCKET, key) == body, key
+                assert client.head_object(BUCKET, key).headers["x-amz-server-side-encryption-customer-algorithm"] == "AES256"
+                raises(tenfour.InvalidRequest, world.clients[name].get_object, BUCKET, key)
+                raises(tenfour.AccessDenied, other.get_object, BUCKET, key)
+            with pickle.loads(pickle.dumps(client)) as again:
+                assert again.get_object(BUCKET, key, start=-5) == data[-5:]
+        with world.client(name, wire_encryption="always") as client:
+            client.put_object(BUCKET, "wire", data)
+            assert client.get_object(BUCKET, "wire") == world.by_boto3("wire") == data
+    assert "64 bytes" in str(raises(ValueError, world.client, "tcp", customer_key=own.hex().encode()))
+    assert "wire_encryption" in str(raises(ValueError, world.client, "tcp", wire_encryption="yes"))
+    for asked in ({"customer_key": own}, {"wire_encryption": "always"}):
+        assert "plain text" in str(raises(tenfour.Error, world.client, "http", **asked))
+
+
+@check
 def what_others_stored_and_what_others_read(world):
     data = pattern(1, 3 << 20)
     world.s3.put_object(Bucket=BUCKET, Key="theirs", Body=data, Metadata={"who": "boto3"}, ContentType="text/x")

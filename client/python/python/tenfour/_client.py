@@ -71,7 +71,7 @@ class ObjectInfo:
 
     @property
     def encryption(self) -> str | None:
-        """``AES256`` (SSE-S3) or ``aws:kms`` (SSE-KMS); ``None`` when the cluster has no key for it."""
+        """``AES256`` (SSE-S3) or ``aws:kms`` (SSE-KMS); ``None`` when the cluster has no key for it: in plain text, or with SSE-C."""
         return self.headers.get(METHOD)
 
 
@@ -166,6 +166,10 @@ class Client:
     Over ``verbs``, ``traffic_class`` marks the packets of the connection, in both directions: DSCP and ECN, by default those that guides for
     RoCE make lossless.
 
+    ``wire_encryption`` says whether connections are encrypted: by default over ``tcp`` between hosts, and wherever the gateway wants it. With
+    ``always`` there can be no ``http``. With a ``customer_key`` of 32 bytes (SSE-C) they always are, and all objects are stored and read by that
+    key, which the cluster does not keep.
+
     A client can be pickled, as ``multiprocessing`` and ``DataLoader`` do: what comes of it connects anew with the same arguments. Keys that
     were given are among them; those of the environment are taken from there again.
     """
@@ -189,6 +193,8 @@ class Client:
         patience: float = 60.0,
         overwrite: bool = False,
         traffic_class: int = 106,
+        wire_encryption: Literal["auto", "always", "never"] = "auto",
+        customer_key: bytes | None = None,
     ) -> None:
         endpoints = [endpoints] if isinstance(endpoints, str) else list(endpoints)
         self._given: dict[str, Any] = {
@@ -208,6 +214,8 @@ class Client:
             "patience": patience,
             "overwrite": overwrite,
             "traffic_class": traffic_class,
+            "wire_encryption": wire_encryption,
+            "customer_key": customer_key,
         }
         if not endpoints and http is None:
             raise ValueError("give an endpoint (verbs:…, shm:…, tcp:…), or an address for HTTP (http=…)")
@@ -228,6 +236,8 @@ class Client:
             patience,
             overwrite,
             traffic_class,
+            wire_encryption,
+            customer_key,
         )
         self._process = os.getpid()
         self._of_child: Client | None = None

@@ -41,6 +41,8 @@ class NativeClient:
         patience_s: float,
         overwrite: bool,
         traffic_class: int,
+        wire_encryption: str,
+        customer_key: bytes | None,
     ) -> NativeClient: ...
     def put(
         self,
