@@ -125,24 +125,18 @@ impl Opener {
         Self { key: derive(key, extent.stripe, extent.offset), packages }
     }
 
-    /// Puts the object's bytes of package `number` behind what is in `plain`.
-    pub fn open(&self, number: u32, package: &[u8], plain: &mut Vec<u8>) -> Result<(), Damaged> {
-        let start = plain.len();
-        let opened = self.open_behind(number, package, plain);
-        if opened.is_err() {
-            // What did not open is nobody's to see.
-            plain.truncate(start);
-        }
-        opened
+    /// Puts the object's bytes of package `number` at the beginning of `plain`, and says how many they are. What does not open is nobody's to see:
+    /// then its place is cleared.
+    pub fn open(&self, number: u32, package: &[u8], plain: &mut [u8]) -> Result<usize, Damaged> {
+        let bytes = package.len().checked_sub(SEAL_BYTES).ok_or(Damaged)?;
+        let plain = plain.get_mut(..bytes).ok_or(Damaged)?;
+        self.open_exactly(number, package, plain).inspect_err(|Damaged| plain.fill(0))?;
+        Ok(bytes)
     }
 
-    fn open_behind(&self, number: u32, package: &[u8], plain: &mut Vec<u8>) -> Result<(), Damaged> {
-        let at = package.len().checked_sub(SEAL_BYTES).ok_or(Damaged)?;
-        let (sealed, seal) = package.split_at(at);
+    fn open_exactly(&self, number: u32, package: &[u8], bytes: &mut [u8]) -> Result<(), Damaged> {
+        let (sealed, seal) = package.split_at(bytes.len());
         let (tag, nonce) = seal.split_at(TAG_BYTES);
-        let start = plain.len();
-        plain.resize(start + at, 0);
-        let bytes = plain.split_at_mut(start).1;
         let place = Aad::from(place(number, number + 1 == self.packages));
         let nonce = || Nonce::try_assume_unique_for_key(nonce).map_err(|_| Damaged);
         if is_planted(Bug::SealIgnored) {
@@ -207,7 +201,10 @@ mod tests {
         let Covering { first, stored: place, skipped } = covering(range.clone(), bytes);
         let mut plain = Vec::new();
         for (number, package) in (first..).zip(stored[place].chunks(PACKAGE_BYTES)) {
-            opener.open(number, package, &mut plain)?;
+            let mut place = vec![0; PLAIN_BYTES];
+            let opened = opener.open(number, package, &mut place);
+            assert!(opened.is_ok() || place.iter().all(|byte| *byte == 0), "what does not open is not shown");
+            plain.extend_from_slice(&place[..opened?]);
         }
         assert!(plain.len() < range.len() + 2 * PLAIN_BYTES, "no package more than it takes");
         Ok(plain[skipped..skipped + range.len()].to_vec())

@@ -43,7 +43,7 @@ fn is_taken(forgery: Option<Forgery>) -> bool {
     }
     let bytes = (stored.len() / PACKAGE_BYTES * PLAIN_BYTES) as u32;
     let opener = key.opener(&Extent { stripe: STRIPE, offset: 0, bytes });
-    let opens = |(number, package)| opener.open(number, package, &mut Vec::new()).is_ok();
+    let opens = |(number, package)| opener.open(number, package, &mut vec![0; PLAIN_BYTES]).is_ok();
     (0..).zip(stored.chunks(PACKAGE_BYTES)).all(opens)
 }
 

@@ -14,12 +14,13 @@ use crate::commit::QueryError;
 use crate::counters::count;
 use crate::gateway::Gateway;
 use crate::gather::{Gather, GatherError};
+use crate::memory::PACKAGES_AT_ONCE;
 use crate::memory::readahead_pool::Pooled;
 use crate::trace;
 use crate::transfer::{Authorise, OpenBucket, ReadError, Reading, Sink, Wanted};
 use crate::transport::Transports;
 use bytes::Bytes;
-use encrypted::{Lock, PACKAGES_AT_ONCE, Packages, whole_packages};
+use encrypted::{Lock, Packages, whole_packages};
 use held::Held;
 use range::{guess, range_of};
 use std::collections::VecDeque;
@@ -235,7 +236,7 @@ impl ObjectReader {
     fn decrypt(&mut self, mut packages: Packages) -> Result<Bytes, ReadError> {
         let shared = self.gateway.shared.clone();
         let at_once = if shared.memory.lends(PACKAGES_AT_ONCE * PLAIN_BYTES) { PACKAGES_AT_ONCE } else { 1 };
-        let opened = packages.open(&self.lock, at_once).inspect_err(|error| {
+        let opened = packages.open(&self.lock, at_once, &shared.memory.decrypted).inspect_err(|error| {
             count(&shared.counters.damaged_packages);
             tracing::error!(%error, key = %self.place.key, "an object is not served");
         })?;

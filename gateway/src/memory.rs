@@ -11,14 +11,17 @@
 //! is copied into one, at a moment when its request holds a whole stripe.
 
 pub(crate) mod readahead_pool;
+pub(crate) mod recycler;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use readahead_pool::ReadaheadPool;
+use recycler::Recycler;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+use tenfour_encryption::PLAIN_BYTES;
 use tenfour_rdma::{Buffer, Frozen, Pool};
 use tenfour_types::record::RECORD_BYTES_MAX;
 use tokio::time::{sleep, timeout};
@@ -28,6 +31,9 @@ const SPARES_MAX: usize = 12;
 const SPARES_SHARE: usize = 8;
 /// The part of the pool that may be on its way to clients, who may take it when they please.
 const LENT_SHARE: usize = 4;
+/// Packages that are decrypted for a client at once, when connections do not hold too much already: a shard's, as plain text goes out. Each write
+/// wakes the client, and with a quarter of this a GET takes a fifth more CPU.
+pub(crate) const PACKAGES_AT_ONCE: usize = 16;
 /// Who waits for memory looks this often whether a client has taken long.
 const PAUSE_LOOK: Duration = Duration::from_millis(100);
 /// How often a spare is looked for while there is none.
@@ -40,6 +46,10 @@ pub(crate) struct Memory {
     readahead: Arc<ReadaheadPool>,
     lent_bytes: Arc<AtomicUsize>,
     spares: Mutex<Spares>,
+    /// Not registered: for one package that is to be encrypted.
+    pub(crate) to_encrypt: Recycler,
+    /// For [`PACKAGES_AT_ONCE`] that were decrypted.
+    pub(crate) decrypted: Recycler,
 }
 
 #[derive(Default)]
@@ -60,7 +70,9 @@ impl Memory {
         let free = (0..count).filter_map(|_| pool.try_lease(RECORD_BYTES_MAX)).collect();
         let spares = Mutex::new(Spares { free, lingering: Vec::new() });
         let (readahead, lent_bytes) = Default::default();
-        Self { pool, turnstile: tokio::sync::Mutex::new(()), wait, readahead, lent_bytes, spares }
+        let [to_encrypt, decrypted] = [1, PACKAGES_AT_ONCE].map(|count| Recycler::new(count * PLAIN_BYTES));
+        let turnstile = tokio::sync::Mutex::new(());
+        Self { pool, turnstile, wait, readahead, lent_bytes, spares, to_encrypt, decrypted }
     }
 
     /// One buffer of each length. The caller holds no other memory.

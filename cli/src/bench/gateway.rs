@@ -1,4 +1,4 @@
-//! Which gateway, or other S3 server, `tenfour bench rdma` and `train` load: that of a cluster on this machine, or where their options say.
+//! Which gateway, or other S3 server, `tenfour bench rdma`, `train` and `encryption` load: that of a cluster on this machine, or where their options say.
 
 use super::processes::Processes;
 use crate::config::{self, Credentials, GatewayFile};
@@ -48,7 +48,15 @@ pub struct GatewayArguments {
     pids: Vec<u32>,
 }
 
+impl GatewayArguments {
+    /// Whether a transport of RDMA was asked for, and not only found.
+    pub(super) fn names_rdma(&self) -> bool {
+        !self.fabric.is_empty() || !self.at.is_empty()
+    }
+}
+
 /// A gateway, and who loads it.
+#[derive(Clone)]
 pub(super) struct BenchedGateway {
     pub(super) http: String,
     /// Where it serves S3 over RDMA, if it does.
@@ -153,6 +161,11 @@ impl BenchedGateway {
             S3::with_ca_bundle(http, region, &self.bucket, &keys.access_key, &keys.secret_key, trusted)?;
         client.create_bucket().await.with_context(|| format!("bucket {} at {}", self.bucket, self.http))?;
         Ok(client)
+    }
+
+    /// The same, with another bucket for the load.
+    pub(super) fn with_bucket(&self, bucket: String) -> Self {
+        Self { bucket, ..self.clone() }
     }
 
     pub(super) fn bucket_name(&self) -> &str {

@@ -72,7 +72,9 @@ pub(super) struct Objects {
     prefix: String,
     size: u64,
     keys: u64,
-    next: Arc<AtomicU64>,
+    /// Counted apart: PUTs leave no key out, also where they take turns with GETs.
+    puts: Arc<AtomicU64>,
+    gets: Arc<AtomicU64>,
     /// How many are there.
     stored: Arc<AtomicU64>,
 }
@@ -80,15 +82,26 @@ pub(super) struct Objects {
 impl Objects {
     pub(super) fn new(prefix: String, size: ByteSize) -> Self {
         let keys = (KEPT_BYTES_MAX / size.0.max(1)).clamp(1, KEYS_MAX);
-        Self { prefix, size: size.0, keys, next: Arc::default(), stored: Arc::default() }
+        Self {
+            prefix,
+            size: size.0,
+            keys,
+            puts: Arc::default(),
+            gets: Arc::default(),
+            stored: Arc::default(),
+        }
+    }
+
+    /// The same, of no more bytes together than so many, or of one object.
+    pub(super) fn within(self, bytes: ByteSize) -> Self {
+        Self { keys: (bytes.0 / self.size.max(1)).clamp(1, self.keys), ..self }
     }
 
     /// How long it took.
     async fn once<W: Requester>(&self, way: &mut W, operation: Operation) -> Result<Duration> {
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
         match operation {
             Operation::Put => {
-                let key = number % self.keys;
+                let key = self.puts.fetch_add(1, Ordering::Relaxed) % self.keys;
                 let content = Pattern::new(key, self.size);
                 way.prepare(content).await?;
                 let began = Instant::now();
@@ -98,7 +111,8 @@ impl Objects {
             }
             Operation::Get => {
                 let stored = self.stored.load(Ordering::Relaxed).max(1);
-                let key = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) % stored;
+                let key =
+                    self.gets.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15) % stored;
                 let began = Instant::now();
                 way.get(&self.key(key), Pattern::new(key, self.size)).await?;
                 Ok(began.elapsed())

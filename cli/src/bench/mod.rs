@@ -2,6 +2,7 @@
 
 mod cost;
 mod encode;
+mod encryption;
 mod fabric;
 mod gateway;
 mod list;
@@ -26,6 +27,8 @@ pub enum BenchCommand {
     S3(s3::S3Arguments),
     /// Every encoder that this machine can run, beside reed-solomon-erasure, ISA-L and the memory bus.
     Encode(encode::EncodeArguments),
+    /// Encryption at rest: the CPU that SSE-S3 adds to a PUT and a GET, beside `openssl speed`. Over HTTP, and what --fabric or --at names.
+    Encryption(encryption::EncryptionArguments),
     /// The fabric alone between two processes: latency and rate of WRITE, READ, SEND and grants, by size and transport.
     Fabric(fabric::FabricBenchArguments),
     /// The other process of `fabric`.
@@ -57,6 +60,7 @@ impl BenchCommand {
             | Self::Rdma(_)
             | Self::Train(_)
             | Self::Encode(_)
+            | Self::Encryption(_)
             | Self::List(_)
             | Self::Repair(_)
             | Self::Versions(_)
@@ -70,6 +74,7 @@ pub async fn run(command: BenchCommand) -> Result<()> {
     match command {
         BenchCommand::S3(arguments) => s3::run(arguments).await,
         BenchCommand::Encode(arguments) => encode::run(&arguments),
+        BenchCommand::Encryption(arguments) => encryption::run(arguments).await,
         BenchCommand::Fabric(arguments) => fabric::run(arguments).await,
         BenchCommand::FabricPeer(arguments) => fabric::run_peer(arguments).await,
         BenchCommand::Rdma(arguments) => rdma::run(arguments).await,

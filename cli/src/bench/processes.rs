@@ -8,6 +8,8 @@ use std::path::Path;
 #[derive(Clone, Debug, Default)]
 pub struct Processes(Vec<(String, u32)>);
 
+/// The role of gateways among the processes of a cluster.
+pub const GATEWAY: &str = "gateway";
 /// The role of processes that were named by their ids.
 pub const NAMED: &str = "server";
 

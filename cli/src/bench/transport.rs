@@ -1,4 +1,4 @@
-//! The ways to a store that `tenfour bench rdma` and `train` compare: a plain S3 client over HTTP, and the SDK over one transport of the
+//! The ways to a store that `tenfour bench rdma`, `train` and `encryption` compare: a plain S3 client over HTTP, and the SDK over one transport of the
 //! fabric.
 //!
 //! Invariant: both do the same work. A PUT finds the object's bytes in memory, as a training job has them; a GET brings them into

@@ -14,6 +14,7 @@ mod lanes;
 mod plain;
 
 use crate::counters::Counters;
+use crate::memory::recycler::Recycled;
 use crate::stripe::{Addressed, Encoded};
 use crate::transfer::{Digested, Source};
 use plain::PlainText;
@@ -74,14 +75,14 @@ pub(crate) enum Piece {
     /// In the stripe that they are sent from.
     Stripe(Frozen),
     /// Before they are encrypted.
-    Plain(Arc<Vec<u8>>),
+    Plain(Recycled),
 }
 
 impl AsRef<[u8]> for Piece {
     fn as_ref(&self) -> &[u8] {
         match self {
             Self::Stripe(bytes) => bytes.as_ref(),
-            Self::Plain(bytes) => bytes,
+            Self::Plain(bytes) => bytes.filled(),
         }
     }
 }
@@ -158,26 +159,18 @@ impl EtagOf {
         self.taker()
     }
 
-    /// Memory for the next package of an object that is encrypted.
-    pub(crate) fn package(&mut self, bytes: usize) -> Vec<u8> {
-        self.plain.package(bytes)
-    }
-
-    /// The next package, as it was before it was encrypted. Waits while too many are not hashed.
-    pub(crate) async fn take_plain(&mut self, package: Vec<u8>) -> Result<(), Unhashed> {
+    /// The next package of an object that is encrypted, as it was before. Waits while too many are not hashed.
+    pub(crate) async fn take_plain(&mut self, package: Recycled) -> Result<(), Unhashed> {
         if self.crc64.is_some() || self.fast.is_some() {
-            let sum = crc64(&package);
-            self.crc64 = self.crc64.map(|before| crc64_combine(before, sum, package.len() as u64));
+            let sum = crc64(package.filled());
+            self.crc64 = self.crc64.map(|before| crc64_combine(before, sum, package.filled().len() as u64));
             if let Some(hasher) = &mut self.fast {
                 hasher.update(&sum.to_le_bytes());
             }
         }
         match self.taker() {
             Some(taker) => self.plain.hash(package, &taker).await,
-            None => {
-                self.plain.pass(package);
-                Ok(())
-            }
+            None => Ok(()),
         }
     }
 
@@ -248,6 +241,7 @@ impl Taker {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::memory::recycler::Recycler;
     use crate::stripe::{Filling, memory_of};
     use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Provider};
     use tenfour_types::limits::TOTAL_SHARDS;
@@ -261,17 +255,18 @@ mod tests {
         let etags = Etags::start(EtagKind::Md5, counters.clone()).unwrap();
         let bytes: Vec<u8> = (0..5_000_000).map(|at| (at * 7 % 251) as u8).collect();
         let expected = etags.of(&bytes, WITH_MD5, &counters);
-        let mut seen = Vec::new();
+        let (mut seen, memory) = (Vec::new(), Recycler::new(65_508));
         for (md5, crc64, is_random) in
             [(false, true, false), (true, true, true), (false, false, true), (false, true, true)]
         {
             let wish = Wish { md5, crc64, is_random, is_encrypted: true };
             let mut etag = etags.begin(bytes.len() as u64, wish);
             for piece in bytes.chunks(65_508) {
-                let mut package = etag.package(piece.len());
-                package.copy_from_slice(piece);
+                let mut package = memory.take(piece.len());
+                package.space(piece.len()).copy_from_slice(piece);
+                package.advance(piece.len());
                 etag.take_plain(package).await.unwrap();
-                let held = etag.plain.spare.len();
+                let held = etag.plain.held();
                 assert!(held <= 136, "{held} packages");
             }
             let digested = etag.finish().await.unwrap();

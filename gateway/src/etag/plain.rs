@@ -5,8 +5,8 @@
 //! fewer than eight requests, they share [`LYING_ALL`] runs: 8 MiB.
 
 use super::{Hashing, Piece, Taker, Unhashed};
+use crate::memory::recycler::Recycled;
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 /// Packages that are handed over together: about 512 KiB.
 const RUN_PACKAGES: usize = 8;
@@ -16,35 +16,19 @@ const LYING_MAX: usize = 2;
 /// So many may lie there where few objects are hashed, all requests together.
 const LYING_ALL: usize = 16;
 
-type Run = Vec<Arc<Vec<u8>>>;
-
 /// Packages of one object.
 #[derive(Default)]
 pub(super) struct PlainText {
-    run: Run,
+    run: Vec<Piece>,
     /// How many were handed over.
     runs: usize,
-    lying: VecDeque<(Hashing, Run)>,
-    /// Memory of those that are hashed.
-    pub(super) spare: Vec<Vec<u8>>,
+    lying: VecDeque<Hashing>,
 }
 
 impl PlainText {
-    /// Memory for the next package.
-    pub(super) fn package(&mut self, bytes: usize) -> Vec<u8> {
-        let mut package = self.spare.pop().unwrap_or_default();
-        package.resize(bytes, 0);
-        package
-    }
-
-    /// The next package, where nobody wants its MD5.
-    pub(super) fn pass(&mut self, package: Vec<u8>) {
-        self.spare.push(package);
-    }
-
     /// The next package.
-    pub(super) async fn hash(&mut self, package: Vec<u8>, taker: &Taker) -> Result<(), Unhashed> {
-        self.run.push(Arc::new(package));
+    pub(super) async fn hash(&mut self, package: Recycled, taker: &Taker) -> Result<(), Unhashed> {
+        self.run.push(Piece::Plain(package.passed_on()));
         if self.run.len() == RUN_PACKAGES {
             self.hand_over(taker);
             let most = (LYING_ALL / taker.0.streams()).max(LYING_MAX);
@@ -64,21 +48,21 @@ impl PlainText {
     }
 
     fn hand_over(&mut self, taker: &Taker) {
-        let run = std::mem::take(&mut self.run);
-        let hashing = taker.0.take(self.runs, run.iter().cloned().map(Piece::Plain));
+        self.lying.push_back(taker.0.take(self.runs, self.run.drain(..)));
         self.runs += 1;
-        self.lying.push_back((hashing, run));
     }
 
     /// Until no more than so many runs are left. They are hashed in their order, so the last of the others is the only one to wait for.
     async fn wait(&mut self, left: usize) -> Result<(), Unhashed> {
-        let mut hashed: Vec<_> = self.lying.drain(..self.lying.len().saturating_sub(left)).collect();
-        let Some((last, run)) = hashed.pop() else { return Ok(()) };
-        if !last.done().await {
-            return Err(Unhashed);
-        }
-        let runs = hashed.into_iter().map(|(_, run)| run).chain([run]);
-        self.spare.extend(runs.flatten().filter_map(Arc::into_inner));
-        Ok(())
+        let Some(last) = self.lying.drain(..self.lying.len().saturating_sub(left)).next_back() else {
+            return Ok(());
+        };
+        last.done().await.then_some(()).ok_or(Unhashed)
+    }
+
+    /// Packages that may not be hashed yet.
+    #[cfg(test)]
+    pub(super) fn held(&self) -> usize {
+        self.lying.len() * RUN_PACKAGES + self.run.len()
     }
 }

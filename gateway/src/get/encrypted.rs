@@ -3,6 +3,7 @@
 //!
 //! Invariant: bytes leave only out of packages that opened.
 
+use crate::memory::recycler::Recycler;
 use crate::transfer::ReadError;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -10,9 +11,6 @@ use std::ops::Range;
 use tenfour_encryption::extent::{Covering, Opener};
 use tenfour_encryption::{Damaged, DataKey, PACKAGE_BYTES, PLAIN_BYTES, covering};
 use tenfour_types::Extent;
-
-/// Packages that are decrypted at once, when connections do not hold too much already.
-pub(super) const PACKAGES_AT_ONCE: usize = 4;
 
 /// What is to be asked for so that a range of an extent can be read: its bytes, counted from where that begins, and the packages that hold them.
 pub(super) fn whole_packages(wanted: Range<usize>, most: usize, extent: &Extent) -> (Range<usize>, Covering) {
@@ -61,25 +59,32 @@ impl Packages {
     }
 
     /// The next bytes, of so many packages at most.
-    pub(super) fn open(&mut self, lock: &Lock, packages: usize) -> Result<Bytes, ReadError> {
+    pub(super) fn open(
+        &mut self,
+        lock: &Lock,
+        packages: usize,
+        memory: &Recycler,
+    ) -> Result<Bytes, ReadError> {
         let Lock::Open(key) = lock else {
             return Err(ReadError::Encrypted("nobody has given its key"));
         };
-        self.open_with(key, packages).map_err(|Damaged| {
+        self.open_with(key, packages, memory).map_err(|Damaged| {
             ReadError::Encrypted("its bytes are damaged, or were encrypted with another key")
         })
     }
 
-    fn open_with(&mut self, key: &DataKey, packages: usize) -> Result<Bytes, Damaged> {
+    fn open_with(&mut self, key: &DataKey, packages: usize, memory: &Recycler) -> Result<Bytes, Damaged> {
         let end = self.skipped + self.wanted;
         let packages = packages.min(end.div_ceil(PLAIN_BYTES));
-        let mut plain = Vec::with_capacity(self.bytes().min(packages * PACKAGE_BYTES));
+        let mut plain = memory.take(self.bytes().min(packages * PLAIN_BYTES));
         for _ in 0..packages {
             let package = self.take_package();
             let opener = self.opener.get_or_insert_with(|| key.opener(&self.extent));
-            opener.open(self.next, &package, &mut plain)?;
+            let opened = opener.open(self.next, &package, plain.space(PLAIN_BYTES))?;
+            plain.advance(opened);
             self.next += 1;
         }
+        let plain = Bytes::from_owner(plain);
         let wanted = self.skipped..end.min(plain.len());
         if wanted.is_empty() {
             return Err(Damaged);
@@ -91,7 +96,7 @@ impl Packages {
         Ok(if is_little {
             Bytes::copy_from_slice(plain.get(wanted).unwrap_or_default())
         } else {
-            Bytes::from(plain).slice(wanted)
+            plain.slice(wanted)
         })
     }
 
@@ -135,6 +140,7 @@ mod tests {
         (most, piece, at_once): (usize, usize, usize),
     ) -> Result<Vec<u8>, ReadError> {
         let (mut read, mut gathered) = (Vec::new(), 0);
+        let memory = Recycler::new(2 * PLAIN_BYTES);
         while read.len() < range.len() {
             let rest = range.start + read.len()..range.end;
             let (wanted, covering) = whole_packages(rest.clone(), most, extent);
@@ -143,7 +149,7 @@ mod tests {
             gathered += covering.stored.len();
             let mut packages = Packages::new(*extent, &covering, wanted.len(), pieces);
             while !packages.is_empty() {
-                read.extend_from_slice(&packages.open(&Lock::Open(key.clone()), at_once)?);
+                read.extend_from_slice(&packages.open(&Lock::Open(key.clone()), at_once, &memory)?);
             }
             assert_eq!(packages.bytes(), 0);
         }
@@ -187,7 +193,7 @@ mod tests {
         let stored = Bytes::from(key.sealer(STRIPE, 0).seal_all(&[7; 10]));
         for lock in [Lock::None, Lock::Locked, Lock::Open(DataKey::random())] {
             let mut packages = Packages::new(extent, &covering(0..10, 10), 10, vec![stored.clone()]);
-            assert!(matches!(packages.open(&lock, 1), Err(ReadError::Encrypted(_))));
+            assert!(matches!(packages.open(&lock, 1, &Recycler::new(10)), Err(ReadError::Encrypted(_))));
         }
     }
 }

@@ -32,25 +32,25 @@ impl Rest {
         let mut split = Vec::new(); // For packages that lie in two shards.
         let (begun, mut filled, mut ends) = (Instant::now(), 0, false);
         while filled < planned && !ends {
-            let mut package = etag.package(PLAIN_BYTES.min(planned - filled));
-            let mut came = 0;
-            while came < package.len() && !ends {
-                let bytes = source.read(package.get_mut(came..).unwrap_or_default()).await?;
+            let (wanted, mut came) = (PLAIN_BYTES.min(planned - filled), 0);
+            let mut package = memory.to_encrypt.take(wanted);
+            while came < wanted && !ends {
+                let bytes = source.read(package.space(wanted - came)).await?;
                 if bytes == 0 {
                     return Err(SourceError::Truncated.into());
                 }
+                package.advance(bytes);
                 came += bytes;
                 ends = filled + came < planned && self.ends_early(memory, geometry, begun, source).await?;
             }
-            package.truncate(came);
             filled += came;
             let (is_last, sealed) = (ends || filled == planned, came + SEAL_BYTES);
             if let Some(place) = filling.space().get_mut(..sealed) {
-                sealer.seal_into(&package, is_last, place);
+                sealer.seal_into(package.filled(), is_last, place);
                 filling.advance(sealed);
             } else {
                 split.clear();
-                sealer.seal(&package, is_last, &mut split);
+                sealer.seal(package.filled(), is_last, &mut split);
                 filling.put(&split);
             }
             etag.take_plain(package).await.map_err(bug)?;

@@ -9,7 +9,7 @@ mod report;
 
 use super::gateway::{BenchedGateway, GatewayArguments};
 use super::load::{self, Measured, Objects, Operation};
-use super::processes::Processes;
+use super::processes::{GATEWAY, Processes};
 use super::transport::{HTTP, Transport};
 use crate::report::counters::{self, Counters};
 use crate::units::ByteSize;
@@ -18,9 +18,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tenfour_rdma::Provider;
 use tenfour_types::WireEncryption;
-
-/// The role of gateways among the processes of a cluster.
-const GATEWAY: &str = "gateway";
 
 /// Before a measurement, each way runs for so long without one.
 const WARM_UP: Duration = Duration::from_millis(200);

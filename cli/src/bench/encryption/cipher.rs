@@ -1,0 +1,95 @@
+//! AES-256-GCM by itself, on one core: the packages of a stripe, and what `openssl speed` says.
+
+use anyhow::{Context, Result};
+use std::hint::black_box;
+use std::process::Command;
+use std::time::{Duration, Instant};
+use tenfour_encryption::{DataKey, PACKAGE_BYTES, PLAIN_BYTES, plain_bytes};
+use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
+use tenfour_types::{Extent, LeaseId, MetaGroupId, StripeId};
+
+/// The object's bytes in a full stripe.
+const STRIPE_BYTES: usize = plain_bytes(STRIPE_DATA_BYTES_MAX);
+const STRIPE: StripeId = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 1 };
+const SLICE: Duration = Duration::from_millis(250);
+
+/// Bytes a second.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rates {
+    pub(super) encrypt: f64,
+    pub(super) decrypt: f64,
+    /// `None` without the program `openssl`.
+    pub(super) openssl: Option<f64>,
+}
+
+impl Rates {
+    /// Keeps a core busy for a second and a half.
+    pub(super) fn measure() -> Result<Self> {
+        Ok(Self { encrypt: encrypt()?, decrypt: decrypt()?, openssl: openssl() })
+    }
+}
+
+/// Runs `stripe`, which goes through a whole stripe's bytes, for a while.
+fn rate(mut stripe: impl FnMut() -> Result<()>) -> Result<f64> {
+    let (begun, mut bytes) = (Instant::now(), 0);
+    while begun.elapsed() < SLICE {
+        stripe()?;
+        bytes += STRIPE_BYTES;
+    }
+    Ok(bytes as f64 / begun.elapsed().as_secs_f64())
+}
+
+/// From where a package was received into its place in a stripe, as a PUT does.
+fn encrypt() -> Result<f64> {
+    let (key, plain) = (DataKey::random(), vec![7; PLAIN_BYTES]);
+    let mut stripe = vec![1; STRIPE_DATA_BYTES_MAX];
+    rate(|| {
+        let mut sealer = key.sealer(STRIPE, 0);
+        let mut places = stripe.chunks_mut(PACKAGE_BYTES).peekable();
+        while let Some(place) = places.next() {
+            sealer.seal_into(&plain, places.peek().is_none(), place);
+        }
+        black_box(&stripe);
+        Ok(())
+    })
+}
+
+/// Out of a stripe that was gathered, as a GET does.
+fn decrypt() -> Result<f64> {
+    let key = DataKey::random();
+    let stripe = key.sealer(STRIPE, 0).seal_all(&vec![7; STRIPE_BYTES]);
+    let extent = Extent { stripe: STRIPE, offset: 0, bytes: STRIPE_BYTES as u32 };
+    let mut plain = vec![0; PLAIN_BYTES];
+    rate(|| {
+        let opener = key.opener(&extent);
+        for (number, package) in (0..).zip(stripe.chunks(PACKAGE_BYTES)) {
+            opener.open(number, package, &mut plain).context("what was just encrypted does not decrypt")?;
+            black_box(&plain);
+        }
+        Ok(())
+    })
+}
+
+/// Bytes in a second of CPU, in its largest blocks.
+fn openssl() -> Option<f64> {
+    let arguments = ["speed", "-mr", "-seconds", "1", "-bytes", "16384", "-evp", "aes-256-gcm"];
+    let told = Command::new("openssl").args(arguments).output().ok()?;
+    rate_in(&String::from_utf8_lossy(&told.stdout))
+}
+
+fn rate_in(told: &str) -> Option<f64> {
+    let line = told.lines().find(|line| line.starts_with("+F:"))?;
+    line.rsplit(':').next()?.trim().parse().ok().filter(|rate| *rate > 0.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rate_is_read_from_what_openssl_prints() {
+        assert_eq!(rate_in("+H:16384\n+F:25:AES-256-GCM:3612344320.00\n"), Some(3_612_344_320.0));
+        assert_eq!(rate_in("+F:25:AES-256-GCM:0.00\n"), None);
+        assert_eq!(rate_in("speed: Unknown option: -bytes\n"), None);
+    }
+}

@@ -1,0 +1,120 @@
+//! Ordinary memory for plain text on its way into or out of the cipher, used again by whichever request comes next: new memory has to be faulted in
+//! and cleared, which can cost half as much as encrypting it.
+//!
+//! Invariant: a buffer may hold what another request left there, so it shows only what its taker says to have filled.
+
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// So much lies in one unused, at most.
+const IDLE_BYTES_MAX: usize = 16 << 20;
+
+/// Buffers of one size. A clone has the same.
+#[derive(Clone)]
+pub(crate) struct Recycler {
+    buffer_bytes: usize,
+    /// The last one is taken next: it is the likeliest to be in the taker's cache.
+    idle: Arc<Mutex<VecDeque<Box<[u8]>>>>,
+}
+
+/// A buffer, which goes back when it is dropped.
+pub(crate) struct Recycled {
+    memory: Box<[u8]>,
+    filled: usize,
+    home: Option<Recycler>,
+    is_passed_on: bool,
+}
+
+impl Recycler {
+    pub(crate) fn new(buffer_bytes: usize) -> Self {
+        Self { buffer_bytes, idle: Arc::default() }
+    }
+
+    /// An empty buffer with room for so many bytes. For far fewer than its buffers take, or for more, it is one of that size: who holds little for
+    /// long does not hold much.
+    pub(crate) fn take(&self, bytes: usize) -> Recycled {
+        let fits = (self.buffer_bytes * 3 / 4..=self.buffer_bytes).contains(&bytes);
+        let idle = fits.then(|| self.idle.lock().pop_back()).flatten();
+        let memory = idle.unwrap_or_else(|| vec![0; if fits { self.buffer_bytes } else { bytes }].into());
+        Recycled { memory, filled: 0, home: fits.then(|| self.clone()), is_passed_on: false }
+    }
+}
+
+impl Recycled {
+    /// The place of the next bytes, of so many at most; it holds anything.
+    pub(crate) fn space(&mut self, most: usize) -> &mut [u8] {
+        let end = self.memory.len().min(self.filled + most);
+        self.memory.get_mut(self.filled..end).unwrap_or_default()
+    }
+
+    /// So many bytes were put into the space.
+    pub(crate) fn advance(&mut self, bytes: usize) {
+        self.filled = self.memory.len().min(self.filled + bytes);
+    }
+
+    /// The same, for another thread to read. It is used again as late as can be: to write to what another core has in its cache takes longest.
+    pub(crate) fn passed_on(mut self) -> Self {
+        self.is_passed_on = true;
+        self
+    }
+
+    /// What was put there.
+    pub(crate) fn filled(&self) -> &[u8] {
+        self.memory.get(..self.filled).unwrap_or_default()
+    }
+}
+
+impl AsRef<[u8]> for Recycled {
+    fn as_ref(&self) -> &[u8] {
+        self.filled()
+    }
+}
+
+impl Drop for Recycled {
+    fn drop(&mut self) {
+        let Some(home) = &self.home else { return };
+        let mut idle = home.idle.lock();
+        if (idle.len() + 1) * home.buffer_bytes <= IDLE_BYTES_MAX {
+            let memory = std::mem::take(&mut self.memory);
+            if self.is_passed_on { idle.push_front(memory) } else { idle.push_back(memory) }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_buffer_is_used_again_and_shows_nothing_of_before() {
+        let recycler = Recycler::new(100);
+        let mut first = recycler.take(100);
+        first.space(60).fill(7);
+        first.advance(60);
+        assert_eq!((first.space(60).len(), first.filled()), (40, &[7; 60][..]));
+        let place = first.filled().as_ptr();
+        drop(first);
+        let mut second = recycler.take(90);
+        assert!(second.filled().is_empty());
+        second.space(2).fill(1);
+        second.advance(2);
+        assert_eq!((second.filled(), second.filled().as_ptr()), (&[1, 1][..], place));
+    }
+
+    #[test]
+    fn other_sizes_have_memory_of_their_own() {
+        let recycler = Recycler::new(100);
+        for bytes in [0, 74, 101] {
+            assert_eq!(recycler.take(bytes).space(1000).len(), bytes);
+        }
+        assert!(recycler.idle.lock().is_empty());
+    }
+
+    #[test]
+    fn what_lies_unused_is_bounded() {
+        let recycler = Recycler::new(IDLE_BYTES_MAX / 4);
+        drop([(); 9].map(|()| recycler.take(IDLE_BYTES_MAX / 4)));
+        assert_eq!(recycler.idle.lock().len(), 4);
+    }
+}
