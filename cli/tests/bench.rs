@@ -79,6 +79,34 @@ fn s3_over_rdma_is_measured_beside_http() {
     up.stop();
 }
 
+#[test]
+fn encryption_is_measured_beside_plain_text_and_openssl() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &["--nodes", "1", "--timeout-scale", "2"]);
+    let (folder, json) = (up.folder.display().to_string(), place.path().join("rows.json"));
+    let json_file = json.display().to_string();
+    let options = ["encryption", "--data", &folder, "--size", "1MiB", "--rounds", "2", "--json", &json_file];
+    let text = succeeded(&options);
+    assert!(text.contains("added / openssl") && text.contains("One core encrypts"), "{text}");
+    let found = rows(&json);
+    for (row, operation) in [(&found["rows"][0], "PUT"), (&found["rows"][1], "GET")] {
+        assert!(row["operation"] == operation && row["over"] == "http", "{row}");
+        for positive in ["plain_ms", "encrypted_ms", "encrypted_mb_per_s"] {
+            assert!(row[positive].as_f64().is_some_and(|value| value > 0.0), "{positive}: {row}");
+        }
+    }
+    let counted = Command::new(program()).args(["admin", "kms", "usage", "--data", &folder]).output();
+    let counted = String::from_utf8_lossy(&counted.expect("it runs").stdout).into_owned();
+    let buckets: Vec<Vec<&str>> =
+        counted.lines().skip(1).map(|line| line.split_whitespace().take(2).collect()).collect();
+    assert_eq!(buckets, [["tenfour-bench", "none"], ["tenfour-bench-sse", "SSE-S3"]]);
+    let refused = bench(&["encryption", "--data", &folder, "--bucket", "tenfour-bench-sse"]).1;
+    assert!(
+        !refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("nothing to compare")
+    );
+    up.stop();
+}
+
 fn rows(json: &Path) -> serde_json::Value {
     serde_json::from_slice(&std::fs::read(json).expect("the results")).expect("JSON")
 }

@@ -285,6 +285,34 @@ fn keys_are_managed_by_commands_and_a_wrong_master_key_is_told_of() {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(error) => error.to_string(),
     };
+    let usage = |words: &[&str]| {
+        let counted = tenfour(&up, &[&["admin", "kms", "usage", "--json"], words].concat());
+        serde_json::from_slice::<serde_json::Value>(&counted.stdout).expect("JSON")
+    };
+    let row = |encryption: &str, key: Option<&str>, noncurrent: u64, bytes: u64| {
+        serde_json::json!({
+            "bucket": "shop", "encryption": encryption, "key": key, "objects": 1, "noncurrent_versions": noncurrent, "bytes": bytes,
+        })
+    };
+    assert_eq!(
+        usage(&[]),
+        serde_json::json!([row("SSE-KMS", Some("orders"), 0, 6), row("none", None, 0, 9)])
+    );
+    block_on(async {
+        shop.enable_versioning().await.expect("versions");
+        // More than a page of a listing; a delete marker is no object.
+        let store = |_| shop.put("july", "x".to_owned());
+        for _ in 0..20 {
+            futures::future::try_join_all((0..51).map(store)).await.expect("stored");
+        }
+        shop.delete("july").await.expect("a marker");
+    });
+    let by_orders = serde_json::json!([row("SSE-KMS", Some("orders"), 1020, 1026)]);
+    assert_eq!(usage(&[by_key[1].1, "--bucket", "shop"]), by_orders);
+    let words = |line: &str| line.split_whitespace().take(5).eq(["shop", "SSE-KMS", "orders", "1", "1020"]);
+    assert!(done(&["usage"]).lines().any(words), "{}", done(&["usage"]));
+    assert!(done(&["usage", "other"]).contains("no object is encrypted by a key other"));
+    refused(&["usage", "--bucket", "none"], "there is no bucket none");
     done(&["rotate", "orders"]);
     assert_eq!(read(&shop), "secret", "what older key material wrapped");
     done(&["disable", "orders"]);

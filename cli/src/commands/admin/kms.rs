@@ -1,5 +1,6 @@
 //! `tenfour admin kms`: the cluster's own encryption keys, and the services that have others.
 
+use super::key_usage::{self, KeyUsageArguments};
 use crate::config::{ClusterSection, GatewayKeys, gateway_keys, services};
 use crate::connect::{ClusterArguments, connect};
 use crate::report::keys::buckets_of;
@@ -36,6 +37,8 @@ pub struct KmsArguments {
 pub enum KmsCommand {
     /// List the cluster's own keys, and the buckets that encrypt by each unless a request says otherwise.
     List(KmsArguments),
+    /// Count the objects that each key encrypts in each bucket, and those in plain text. It lists all versions; uploads in progress are left out.
+    Usage(KeyUsageArguments),
     /// Whether the master key at hand opens the cluster's keys, and whether the key services of the configuration answer; exit status 1 if not.
     Status(KmsArguments),
     /// Create a key, for SSE-KMS.
@@ -156,6 +159,7 @@ impl KmsArguments {
 pub(super) async fn run(command: KmsCommand) -> Result<()> {
     match command {
         KmsCommand::List(of) => list(&of).await,
+        KmsCommand::Usage(arguments) => key_usage::run(arguments).await,
         KmsCommand::Status(of) => status(&of).await,
         KmsCommand::Create { id, description, of } => {
             let masters = of.keys()?.masters()?;
@@ -256,7 +260,7 @@ async fn delete(id: &str, wait: Period, confirm: Option<String>, of: &KmsArgumen
     let buckets = buckets_of(&config, id);
     eprintln!(
         "Every object that is encrypted by the key {id} becomes unreadable for good in {wait}, in all its versions. Nobody can bring it back after \
-         that, and nobody can say cheaply which objects these are."
+         that. `tenfour admin kms usage {id}` counts these objects."
     );
     if id == DEFAULT_KEY {
         eprintln!("This is the key of SSE-S3: it has encrypted all objects that name no key of their own.");

@@ -7,6 +7,7 @@ mod encrypt;
 pub mod explain;
 mod gateways;
 pub mod internal_gateway;
+mod key_usage;
 mod kms;
 mod lay_groups;
 pub mod level;

@@ -1,0 +1,148 @@
+//! `tenfour admin kms usage`: what is encrypted by which key, and what by none, counted in listings of all versions.
+
+use crate::connect::{ClusterArguments, connect};
+use crate::table;
+use crate::units::ByteSize;
+use anyhow::{Context, Result, bail};
+use indicatif::{ProgressBar, ProgressStyle};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tenfour_gateway::keys::id_of;
+use tenfour_metadata::Metadata;
+use tenfour_metadata::api::Bucket;
+use tenfour_metadata::api::index::{VersionEntry, VersionListEntry, VersionsRequest};
+use tenfour_types::level::VERSIONS;
+use tenfour_types::limits::LIST_KEYS_MAX;
+use tenfour_types::{BucketName, EncryptionKind, VersionRef};
+
+/// Options of `tenfour admin kms usage`.
+#[derive(clap::Args, Clone, Debug)]
+pub struct KeyUsageArguments {
+    /// Only this key, by its id or ARN.
+    id: Option<String>,
+    /// Only this bucket.
+    #[arg(long, value_name = "BUCKET")]
+    bucket: Option<String>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    which: ClusterArguments,
+}
+
+/// What is stored in one bucket in one way.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+struct Usage {
+    bucket: String,
+    /// `SSE-S3`, `SSE-KMS`, `SSE-C` or `none`.
+    encryption: &'static str,
+    /// Where the cluster or a key service has it.
+    key: Option<String>,
+    objects: u64,
+    noncurrent_versions: u64,
+    /// Of both.
+    bytes: u64,
+}
+
+/// Of one bucket, by mode and key.
+type Counted = BTreeMap<(&'static str, Option<String>), Usage>;
+
+/// Counts and prints.
+pub(super) async fn run(arguments: KeyUsageArguments) -> Result<()> {
+    let metadata = connect(&arguments.which.section()?).await?;
+    if metadata.refresh_level().await?.level < VERSIONS {
+        bail!("nothing is encrypted: the cluster is not upgraded yet (`tenfour admin level`)");
+    }
+    let config = metadata.refresh_config().await?;
+    let buckets: Vec<&Bucket> = match &arguments.bucket {
+        Some(name) => {
+            let found = config.buckets.get(&BucketName::new(name)?);
+            vec![found.with_context(|| format!("there is no bucket {name}"))?]
+        }
+        None => config.buckets.values().collect(),
+    };
+    let style = ProgressStyle::with_template("{spinner} {human_pos} versions counted, now in {msg}")?;
+    let bar = ProgressBar::new_spinner().with_style(style);
+    bar.enable_steady_tick(Duration::from_millis(200));
+    let mut found = Vec::new();
+    for bucket in buckets {
+        bar.set_message(bucket.name.to_string());
+        let counted = count(&metadata, bucket, &bar).await;
+        found.extend(counted.with_context(|| format!("bucket {}", bucket.name))?.into_values());
+    }
+    bar.finish_and_clear();
+    if let Some(id) = &arguments.id {
+        found.retain(|usage| usage.key.as_deref().map(id_of) == Some(id_of(id)));
+    }
+    if arguments.json {
+        println!("{}", serde_json::to_string_pretty(&found)?);
+    } else {
+        print(&found, arguments.id.as_deref());
+    }
+    Ok(())
+}
+
+async fn count(metadata: &Metadata, bucket: &Bucket, bar: &ProgressBar) -> Result<Counted> {
+    let (mut counted, mut after) = (Counted::new(), None);
+    loop {
+        let request = VersionsRequest {
+            bucket: bucket.id,
+            prefix: String::new(),
+            delimiter: None,
+            after: after.take(),
+            most: LIST_KEYS_MAX as u32,
+            with_tags: false,
+        };
+        let (_, page) = metadata.list_versions(request).await?;
+        bar.inc(page.entries.len() as u64);
+        for entry in page.entries {
+            let VersionListEntry::Version(entry) = entry else { continue };
+            add(&mut counted, &bucket.name, &entry);
+            after = Some((entry.key, Some(VersionRef::Id(entry.attributes.id))));
+        }
+        if !page.more || after.is_none() {
+            return Ok(counted);
+        }
+    }
+}
+
+fn add(counted: &mut Counted, bucket: &BucketName, entry: &VersionEntry) {
+    if entry.attributes.is_marker {
+        return;
+    }
+    let (encryption, key) = match entry.attributes.encryption.as_deref() {
+        None => ("none", None),
+        Some(by) => match by.kind {
+            EncryptionKind::S3 => ("SSE-S3", Some(by.key_id.clone())),
+            EncryptionKind::Kms => ("SSE-KMS", Some(by.key_id.clone())),
+            EncryptionKind::Customer => ("SSE-C", None),
+        },
+    };
+    let new = || Usage { bucket: bucket.to_string(), encryption, key: key.clone(), ..Usage::default() };
+    let usage = counted.entry((encryption, key.clone())).or_insert_with(new);
+    usage.objects += u64::from(entry.is_latest);
+    usage.noncurrent_versions += u64::from(!entry.is_latest);
+    usage.bytes += entry.size;
+}
+
+fn print(found: &[Usage], id: Option<&str>) {
+    let row = |usage: &Usage| {
+        vec![
+            usage.bucket.clone(),
+            usage.encryption.to_owned(),
+            usage.key.clone().unwrap_or_else(|| "-".to_owned()),
+            usage.objects.to_string(),
+            usage.noncurrent_versions.to_string(),
+            ByteSize(usage.bytes).to_string(),
+        ]
+    };
+    match id {
+        Some(id) if found.is_empty() => println!("no object is encrypted by a key {id}"),
+        None if found.is_empty() => println!("there are no objects"),
+        _ => {
+            let header = ["bucket", "encryption", "key", "objects", "noncurrent versions", "size"];
+            table::print(&header, &found.iter().map(row).collect::<Vec<_>>());
+        }
+    }
+}
