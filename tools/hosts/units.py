@@ -10,7 +10,7 @@ from .enter import Mount, Program
 from .network import Host, Process
 
 # What says when a service starts, how long its end may take, and what limits it has.
-WITHOUT_EFFECT = {"ExecReload", "TimeoutStopSec", "LimitNOFILE", "LimitMEMLOCK", "RuntimeDirectoryPreserve", "SuccessExitStatus"}
+WITHOUT_EFFECT = {"ExecReload", "TimeoutStopSec", "LimitNOFILE", "LimitMEMLOCK", "MemorySwapMax", "RuntimeDirectoryPreserve", "SuccessExitStatus"}
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
 
 
