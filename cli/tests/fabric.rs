@@ -66,11 +66,11 @@ fn what_cannot_be_had_is_said_before_anything_starts() {
 
 /// Recorded in a network of its own, which only root can make.
 #[test]
-fn nothing_of_an_object_its_name_or_a_users_secret_is_read_on_the_network() {
+fn what_is_encrypted_is_found_neither_on_the_network_nor_in_disks_logs_or_memory() {
     let Some(python) = python_tool("python") else { return };
     // One cluster at a time.
     let _place = TestFolder::new();
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/wires.py");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/plain_text.py");
     let mut command = Command::new("unshare");
     command.args(["--net", "sh", "-c", "ip link set lo up && exec \"$0\" \"$@\""]).arg(python);
     let output = command.args([script, program()]).output().expect("unshare (util-linux)");
