@@ -5,12 +5,14 @@ use crate::disk::Disk;
 use crate::store::index::{ROWS_BEFORE_CHECKPOINT, ROWS_IN_MEMORY_MAX};
 use crate::store::record::RecordMemory;
 use crate::store::space::State;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The log is checkpointed at least every so many segments.
 const SEGMENTS_BEFORE_CHECKPOINT: u64 = 16;
 /// While the appender waits for a checkpoint it asks for one again every so often: the one under way may be older.
 const CHECKPOINT_POLL: Duration = Duration::from_millis(50);
+/// A target that closes waits so long for a checkpoint under way. Without a last one, the next start only reads more.
+const LAST_CHECKPOINT_WITHIN: Duration = Duration::from_secs(5);
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
     pub(super) fn checkpoint_if_due(&self) {
@@ -32,15 +34,39 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     /// appender may do this, and only between groups: everything before the position is then in the index. Not so after a write that failed: what
     /// is left of its records has to be found, and erased, by the next start.
     pub(super) fn checkpoint(&self) {
+        self.try_checkpoint();
+    }
+
+    /// The same; whether rows were frozen.
+    fn try_checkpoint(&self) -> bool {
         if self.shared.health.is_poisoned() {
-            return;
+            return false;
         }
         let mut state = self.shared.space.lock();
-        if state.checkpoint.is_none() {
-            let position = state.position();
-            state.checkpoint = self.shared.index.freeze(position, || state.note());
-            self.shared.space.work.notify_one();
+        if state.checkpoint.is_some() {
+            return false;
         }
+        let position = state.position();
+        state.checkpoint = self.shared.index.freeze(position, || state.note());
+        self.shared.space.work.notify_one();
+        state.checkpoint.is_some()
+    }
+
+    /// Leaves one of the whole log, also where an earlier one is still being written.
+    pub(super) fn last_checkpoint(&self) {
+        let begun = Instant::now();
+        while !self.try_checkpoint() && begun.elapsed() < LAST_CHECKPOINT_WITHIN {
+            let mut state = self.shared.space.lock();
+            if !self.checkpoints_go_on(&state) {
+                return;
+            }
+            self.shared.space.ready.wait_for(&mut state, CHECKPOINT_POLL);
+        }
+    }
+
+    fn checkpoints_go_on(&self, state: &State<D::File>) -> bool {
+        let is_in_service = !self.shared.health.is_poisoned() && !self.shared.index.is_broken();
+        !state.stopping && !state.checkpoint_waits && is_in_service
     }
 
     /// Waits until the log up to here is in the index for good, then lets maintenance look for space again.
@@ -58,9 +84,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         loop {
             self.checkpoint();
             let mut state = self.shared.space.lock();
-            let is_in_service = !self.shared.health.is_poisoned() && !self.shared.index.is_broken();
-            let goes_on = !state.stopping && !state.checkpoint_waits && is_in_service;
-            if done(&state) || !goes_on {
+            if done(&state) || !self.checkpoints_go_on(&state) {
                 return;
             }
             self.shared.space.ready.wait_for(&mut state, CHECKPOINT_POLL);

@@ -94,7 +94,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             self.shared.space.rest();
         }
         if !self.shared.index.is_broken() {
-            self.checkpoint();
+            self.last_checkpoint();
         }
     }
 
