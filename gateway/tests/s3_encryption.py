@@ -431,7 +431,7 @@ def the_aws_cli_encrypts_by_its_manual(w):
             file.write(ONE.key)
         of_client = ["--sse-c", "AES256", "--sse-c-key", f"fileb://{key}"]
         # What is larger than 8 MiB goes in parts.
-        for mode, options, read, size in [(S3, ["--sse"], [], 5), (ONE, of_client, of_client, 9 << 20)]:
+        for mode, options, read, size in [(S3, ["--sse"], [], 5), (KMS, ["--sse", "aws:kms"], [], 70_000), (ONE, of_client, of_client, 9 << 20)]:
             with open(data, "wb") as file:
                 file.write(noise(size))
             s3("cp", "--quiet", data, f"s3://{w.bucket}/cli", *options)

@@ -188,7 +188,7 @@ def objects_by_a_key_of_one_s_own_are_read_by_that_alone(world):
     assert "64 bytes" in str(raises(ValueError, world.client, "tcp", customer_key=own.hex().encode()))
     assert "wire_encryption" in str(raises(ValueError, world.client, "tcp", wire_encryption="yes"))
     for asked in ({"customer_key": own}, {"wire_encryption": "always"}):
-        assert "plain text" in str(raises(tenfour.Error, world.client, "http", **asked))
+        assert "plain text" in str(raises(tenfour.InvalidRequest, world.client, "http", **asked))
 
 
 @check

@@ -125,17 +125,20 @@ fn operations() -> impl Strategy<Value = Operation> {
 }
 
 fn to_gateway() -> impl Strategy<Value = ToGateway> {
+    let names = (".{0,20}", ".{0,20}", proptest::option::of(".{0,9}"));
+    let customer_key = proptest::option::of(any::<u8>());
     prop_oneof![
-        (any::<u32>(), ".{0,20}", ".{0,20}", proptest::option::of(".{0,9}"), operations()).prop_map(
-            |(id, bucket, key, expected_owner, operation)| ToGateway::Request {
-                id,
-                request: Request { bucket, key, expected_owner, operation },
+        (any::<u32>(), names.boxed(), operations().boxed(), customer_key).prop_map(
+            |(id, (bucket, key, expected_owner), operation, customer_key)| {
+                let request = Request { bucket, key, expected_owner, operation };
+                match customer_key {
+                    Some(byte) => {
+                        ToGateway::RequestWithKey { id, request, key: super::CustomerKey([byte; 32]) }
+                    }
+                    None => ToGateway::Request { id, request },
+                }
             }
         ),
-        (any::<u32>(), operations(), any::<[u8; 32]>()).prop_map(|(id, operation, key)| {
-            let request = Request { bucket: "b".into(), key: "k".into(), expected_owner: None, operation };
-            ToGateway::RequestWithKey { id, request, key: super::CustomerKey(key) }
-        }),
         (any::<u32>(), any::<u32>()).prop_map(|(id, chunk)| ToGateway::Written { id, chunk }),
         (any::<u32>(), parts()).prop_map(|(id, parts)| ToGateway::MoreParts { id, parts }),
         (any::<u32>(), any::<u32>()).prop_map(|(id, messages)| ToGateway::MoreEntries { id, messages }),
