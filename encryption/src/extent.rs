@@ -125,8 +125,11 @@ impl Opener {
         Self { key: derive(key, extent.stripe, extent.offset), packages }
     }
 
-    /// Puts the object's bytes of package `number` at the beginning of `plain`, and says how many they are. What does not open is nobody's to see:
-    /// then its place is cleared.
+    /// Puts the object's bytes of package `number` at the beginning of `plain`, and says how many they are. There has to be room for them:
+    /// [`PLAIN_BYTES`] are always enough.
+    ///
+    /// # Errors
+    /// If the package does not open, and then its place is cleared; or if there is no room.
     pub fn open(&self, number: u32, package: &[u8], plain: &mut [u8]) -> Result<usize, Damaged> {
         let bytes = package.len().checked_sub(SEAL_BYTES).ok_or(Damaged)?;
         let plain = plain.get_mut(..bytes).ok_or(Damaged)?;

@@ -10,13 +10,13 @@
 //! The *spares* are set aside at the start, each for one record: a shard that has to be written again, to another target,
 //! is copied into one, at a moment when its request holds a whole stripe.
 
+pub(crate) mod buffer_pool;
 pub(crate) mod readahead_pool;
-pub(crate) mod recycler;
 
+use buffer_pool::BufferPool;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use readahead_pool::ReadaheadPool;
-use recycler::Recycler;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -47,9 +47,9 @@ pub(crate) struct Memory {
     lent_bytes: Arc<AtomicUsize>,
     spares: Mutex<Spares>,
     /// Not registered: for one package that is to be encrypted.
-    pub(crate) to_encrypt: Recycler,
+    pub(crate) to_encrypt: BufferPool,
     /// For [`PACKAGES_AT_ONCE`] that were decrypted.
-    pub(crate) decrypted: Recycler,
+    pub(crate) decrypted: BufferPool,
 }
 
 #[derive(Default)]
@@ -70,7 +70,7 @@ impl Memory {
         let free = (0..count).filter_map(|_| pool.try_lease(RECORD_BYTES_MAX)).collect();
         let spares = Mutex::new(Spares { free, lingering: Vec::new() });
         let (readahead, lent_bytes) = Default::default();
-        let [to_encrypt, decrypted] = [1, PACKAGES_AT_ONCE].map(|count| Recycler::new(count * PLAIN_BYTES));
+        let [to_encrypt, decrypted] = [1, PACKAGES_AT_ONCE].map(|count| BufferPool::new(count * PLAIN_BYTES));
         let turnstile = tokio::sync::Mutex::new(());
         Self { pool, turnstile, wait, readahead, lent_bytes, spares, to_encrypt, decrypted }
     }

@@ -14,7 +14,7 @@ mod lanes;
 mod plain;
 
 use crate::counters::Counters;
-use crate::memory::recycler::Recycled;
+use crate::memory::buffer_pool::PooledBuffer;
 use crate::stripe::{Addressed, Encoded};
 use crate::transfer::{Digested, Source};
 use plain::PlainText;
@@ -75,7 +75,7 @@ pub(crate) enum Piece {
     /// In the stripe that they are sent from.
     Stripe(Frozen),
     /// Before they are encrypted.
-    Plain(Recycled),
+    Plain(PooledBuffer),
 }
 
 impl AsRef<[u8]> for Piece {
@@ -160,7 +160,7 @@ impl EtagOf {
     }
 
     /// The next package of an object that is encrypted, as it was before. Waits while too many are not hashed.
-    pub(crate) async fn take_plain(&mut self, package: Recycled) -> Result<(), Unhashed> {
+    pub(crate) async fn take_plain(&mut self, package: PooledBuffer) -> Result<(), Unhashed> {
         if self.crc64.is_some() || self.fast.is_some() {
             let sum = crc64(package.filled());
             self.crc64 = self.crc64.map(|before| crc64_combine(before, sum, package.filled().len() as u64));
@@ -241,7 +241,7 @@ impl Taker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory::recycler::Recycler;
+    use crate::memory::buffer_pool::BufferPool;
     use crate::stripe::{Filling, memory_of};
     use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Provider};
     use tenfour_types::limits::TOTAL_SHARDS;
@@ -255,7 +255,7 @@ mod tests {
         let etags = Etags::start(EtagKind::Md5, counters.clone()).unwrap();
         let bytes: Vec<u8> = (0..5_000_000).map(|at| (at * 7 % 251) as u8).collect();
         let expected = etags.of(&bytes, WITH_MD5, &counters);
-        let (mut seen, memory) = (Vec::new(), Recycler::new(65_508));
+        let (mut seen, memory) = (Vec::new(), BufferPool::new(65_508));
         for (md5, crc64, is_random) in
             [(false, true, false), (true, true, true), (false, false, true), (false, true, true)]
         {

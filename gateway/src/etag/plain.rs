@@ -5,7 +5,7 @@
 //! fewer than eight requests, they share [`LYING_ALL`] runs: 8 MiB.
 
 use super::{Hashing, Piece, Taker, Unhashed};
-use crate::memory::recycler::Recycled;
+use crate::memory::buffer_pool::PooledBuffer;
 use std::collections::VecDeque;
 
 /// Packages that are handed over together: about 512 KiB.
@@ -27,7 +27,7 @@ pub(super) struct PlainText {
 
 impl PlainText {
     /// The next package.
-    pub(super) async fn hash(&mut self, package: Recycled, taker: &Taker) -> Result<(), Unhashed> {
+    pub(super) async fn hash(&mut self, package: PooledBuffer, taker: &Taker) -> Result<(), Unhashed> {
         self.run.push(Piece::Plain(package.passed_on()));
         if self.run.len() == RUN_PACKAGES {
             self.hand_over(taker);

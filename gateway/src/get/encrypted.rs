@@ -3,7 +3,7 @@
 //!
 //! Invariant: bytes leave only out of packages that opened.
 
-use crate::memory::recycler::Recycler;
+use crate::memory::buffer_pool::BufferPool;
 use crate::transfer::ReadError;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -63,7 +63,7 @@ impl Packages {
         &mut self,
         lock: &Lock,
         packages: usize,
-        memory: &Recycler,
+        memory: &BufferPool,
     ) -> Result<Bytes, ReadError> {
         let Lock::Open(key) = lock else {
             return Err(ReadError::Encrypted("nobody has given its key"));
@@ -73,7 +73,7 @@ impl Packages {
         })
     }
 
-    fn open_with(&mut self, key: &DataKey, packages: usize, memory: &Recycler) -> Result<Bytes, Damaged> {
+    fn open_with(&mut self, key: &DataKey, packages: usize, memory: &BufferPool) -> Result<Bytes, Damaged> {
         let end = self.skipped + self.wanted;
         let packages = packages.min(end.div_ceil(PLAIN_BYTES));
         let mut plain = memory.take(self.bytes().min(packages * PLAIN_BYTES));
@@ -140,7 +140,7 @@ mod tests {
         (most, piece, at_once): (usize, usize, usize),
     ) -> Result<Vec<u8>, ReadError> {
         let (mut read, mut gathered) = (Vec::new(), 0);
-        let memory = Recycler::new(2 * PLAIN_BYTES);
+        let memory = BufferPool::new(2 * PLAIN_BYTES);
         while read.len() < range.len() {
             let rest = range.start + read.len()..range.end;
             let (wanted, covering) = whole_packages(rest.clone(), most, extent);
@@ -193,7 +193,7 @@ mod tests {
         let stored = Bytes::from(key.sealer(STRIPE, 0).seal_all(&[7; 10]));
         for lock in [Lock::None, Lock::Locked, Lock::Open(DataKey::random())] {
             let mut packages = Packages::new(extent, &covering(0..10, 10), 10, vec![stored.clone()]);
-            assert!(matches!(packages.open(&lock, 1, &Recycler::new(10)), Err(ReadError::Encrypted(_))));
+            assert!(matches!(packages.open(&lock, 1, &BufferPool::new(10)), Err(ReadError::Encrypted(_))));
         }
     }
 }

@@ -6,8 +6,9 @@ use super::context::Context;
 use crate::keys::{Asked, CustomerKey};
 use crate::ops::Backend;
 use crate::ops::encryption::asked::{self, AES256, OWN, is_about, two_modes};
-use crate::ops::facts::{self, Fact};
+use crate::ops::facts;
 use crate::ops::refusal::Refusal;
+use crate::ops::requester::Wants;
 use tenfour_encryption::DataKey;
 use tenfour_types::Headers;
 use tenfour_types::native::{self, Request};
@@ -35,9 +36,12 @@ impl<B: Backend> Context<B> {
     }
 }
 
-/// What policies know of a request with this key: what its headers would say over HTTP.
-pub(super) fn facts_of(key: Option<&CustomerKey>) -> Vec<Fact> {
-    key.map(|_| facts::of_headers(|name| (name == OWN.algorithm).then_some(AES256))).unwrap_or_default()
+/// The same request, for policies that ask about its key: with what its headers would say over HTTP.
+pub(super) fn knowing(wants: Wants, key: Option<&CustomerKey>) -> Wants {
+    match key {
+        Some(_) => wants.knowing(facts::of_headers(|name| (name == OWN.algorithm).then_some(AES256))),
+        None => wants,
+    }
 }
 
 /// How a new object is to be encrypted; what its headers say of that is taken out of them.

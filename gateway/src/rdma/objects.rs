@@ -156,7 +156,7 @@ impl<B: Backend> Context<B> {
         with: &mut Asked,
     ) -> Result<Answer, Refusal> {
         let wants = asking(wants, "HeadObject", Some(key), versions, &Headers::default());
-        let wants = &wants.knowing(encryption::facts_of(with.customer_key.as_ref()));
+        let wants = &encryption::knowing(wants, with.customer_key.as_ref());
         let key = object_key(key)?;
         let asked = asked(read, versions, with.customer_key.take())?;
         match asked.head(&self.shared.backend, wants, &key).await? {
@@ -206,7 +206,7 @@ impl<B: Backend> Context<B> {
         with: &mut Asked,
     ) -> Result<(Answer, Last), Refusal> {
         let wants = asking(wants, "GetObject", Some(key), versions, &Headers::default());
-        let wants = &wants.knowing(encryption::facts_of(with.customer_key.as_ref()));
+        let wants = &encryption::knowing(wants, with.customer_key.as_ref());
         let key = object_key(key)?;
         let asked = asked(read, versions, with.customer_key.take())?;
         let (wanted, reading) = match asked.get(&self.shared.backend, wants, &key).await? {
@@ -248,7 +248,7 @@ impl<B: Backend> Context<B> {
         asked: &mut Asked,
     ) -> Result<Answer, Refusal> {
         let wants = asking(wants, "PutObject", Some(key), Versions::None, &headers);
-        let wants = wants.knowing(encryption::facts_of(asked.customer_key.as_ref()));
+        let wants = encryption::knowing(wants, asked.customer_key.as_ref());
         let asked_encryption = encryption::of_new(&mut headers, asked.customer_key.take())?;
         let mut headers = kept(headers)?;
         let precondition = precondition(precondition_given);

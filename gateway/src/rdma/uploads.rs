@@ -54,7 +54,7 @@ impl<B: Backend> Context<B> {
             _ => {}
         }
         let wants = asking(wants, "CreateMultipartUpload", Some(key), Versions::None, &headers);
-        let wants = &wants.knowing(encryption::facts_of(with.customer_key.as_ref()));
+        let wants = &encryption::knowing(wants, with.customer_key.as_ref());
         let asked = encryption::of_new(&mut headers, with.customer_key.take())?;
         let headers = kept(headers)?;
         let key = object_key(key)?;
@@ -73,7 +73,7 @@ impl<B: Backend> Context<B> {
         asked: &mut Asked,
     ) -> Result<Answer, Refusal> {
         let wants = asking(wants, "UploadPart", Some(key), Versions::None, &Headers::default());
-        let wants = wants.knowing(encryption::facts_of(asked.customer_key.as_ref()));
+        let wants = encryption::knowing(wants, asked.customer_key.as_ref());
         let wants = &upload::knowing(&self.shared.backend, wants, key, upload).await;
         let (key, upload) = (object_key(key)?, upload_id(upload)?);
         if !(1..=PARTS_MAX).contains(&number) {

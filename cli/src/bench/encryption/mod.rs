@@ -33,7 +33,7 @@ const BY_DEFAULT: &str = "<ServerSideEncryptionConfiguration><Rule><ApplyServerS
 pub struct EncryptionArguments {
     #[command(flatten)]
     gateway: GatewayArguments,
-    /// The objects' size. They are stored in --bucket, and encrypted in another one, whose name ends with `-sse`.
+    /// The objects' size. They are stored in --bucket, and in one of that name with `-sse` behind it, whose default encryption is set to SSE-S3.
     #[arg(long, value_name = "SIZE", default_value = "64MiB")]
     size: ByteSize,
     /// Requests in flight.
@@ -72,11 +72,12 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
             "whose CPU time? Give --data DIR for a cluster of this machine, or the gateway's process as --pids"
         );
     }
+    refuse_encrypted(&plain.bucket().await?).await?;
     let encrypted = plain.with_bucket(format!("{}-sse", plain.bucket_name()));
-    prepare(&plain.bucket().await?, &encrypted.bucket().await?).await?;
+    encrypt_by_default(&encrypted.bucket().await?).await?;
     let (mut rows, mut loads) = (Vec::new(), Vec::new());
-    let transports = transports(&plain, &arguments).await?.into_iter();
-    for pair in transports.zip(self::transports(&encrypted, &arguments).await?) {
+    let to_plain = transports(&plain, &arguments).await?;
+    for pair in to_plain.into_iter().zip(transports(&encrypted, &arguments).await?) {
         let row = |operation| Row { operation, over: pair.0.name.clone(), rounds: Vec::new() };
         rows.push([Operation::Put, Operation::Get].map(row));
         loads.push([Load::warm(&pair.0, &arguments).await?, Load::warm(&pair.1, &arguments).await?]);
@@ -100,11 +101,13 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
     Ok(())
 }
 
-/// Has the second bucket encrypt, and makes sure that the first does not.
-async fn prepare(plain: &S3, encrypted: &S3) -> Result<()> {
+async fn encrypt_by_default(bucket: &S3) -> Result<()> {
     let default = Bytes::from_static(BY_DEFAULT.as_bytes());
-    let set = encrypted.ask("PUT", None, &[("encryption", "")], &[], default).await;
-    set.with_context(|| format!("bucket {} cannot be encrypted", encrypted.bucket()))?;
+    let set = bucket.ask("PUT", None, &[("encryption", "")], &[], default).await;
+    set.map(drop).with_context(|| format!("bucket {} cannot be encrypted", bucket.bucket()))
+}
+
+async fn refuse_encrypted(plain: &S3) -> Result<()> {
     let stored = plain.ask("PUT", Some("bench/encryption/probe"), &[], &[], Bytes::new()).await?;
     if stored.header(SSE).is_some() {
         bail!(

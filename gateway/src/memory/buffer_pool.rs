@@ -12,36 +12,36 @@ const IDLE_BYTES_MAX: usize = 16 << 20;
 
 /// Buffers of one size. A clone has the same.
 #[derive(Clone)]
-pub(crate) struct Recycler {
+pub(crate) struct BufferPool {
     buffer_bytes: usize,
     /// The last one is taken next: it is the likeliest to be in the taker's cache.
     idle: Arc<Mutex<VecDeque<Box<[u8]>>>>,
 }
 
 /// A buffer, which goes back when it is dropped.
-pub(crate) struct Recycled {
+pub(crate) struct PooledBuffer {
     memory: Box<[u8]>,
     filled: usize,
-    home: Option<Recycler>,
+    home: Option<BufferPool>,
     is_passed_on: bool,
 }
 
-impl Recycler {
+impl BufferPool {
     pub(crate) fn new(buffer_bytes: usize) -> Self {
         Self { buffer_bytes, idle: Arc::default() }
     }
 
     /// An empty buffer with room for so many bytes. For far fewer than its buffers take, or for more, it is one of that size: who holds little for
     /// long does not hold much.
-    pub(crate) fn take(&self, bytes: usize) -> Recycled {
+    pub(crate) fn take(&self, bytes: usize) -> PooledBuffer {
         let fits = (self.buffer_bytes * 3 / 4..=self.buffer_bytes).contains(&bytes);
         let idle = fits.then(|| self.idle.lock().pop_back()).flatten();
         let memory = idle.unwrap_or_else(|| vec![0; if fits { self.buffer_bytes } else { bytes }].into());
-        Recycled { memory, filled: 0, home: fits.then(|| self.clone()), is_passed_on: false }
+        PooledBuffer { memory, filled: 0, home: fits.then(|| self.clone()), is_passed_on: false }
     }
 }
 
-impl Recycled {
+impl PooledBuffer {
     /// The place of the next bytes, of so many at most; it holds anything.
     pub(crate) fn space(&mut self, most: usize) -> &mut [u8] {
         let end = self.memory.len().min(self.filled + most);
@@ -65,13 +65,13 @@ impl Recycled {
     }
 }
 
-impl AsRef<[u8]> for Recycled {
+impl AsRef<[u8]> for PooledBuffer {
     fn as_ref(&self) -> &[u8] {
         self.filled()
     }
 }
 
-impl Drop for Recycled {
+impl Drop for PooledBuffer {
     fn drop(&mut self) {
         let Some(home) = &self.home else { return };
         let mut idle = home.idle.lock();
@@ -88,14 +88,14 @@ mod tests {
 
     #[test]
     fn a_buffer_is_used_again_and_shows_nothing_of_before() {
-        let recycler = Recycler::new(100);
-        let mut first = recycler.take(100);
+        let pool = BufferPool::new(100);
+        let mut first = pool.take(100);
         first.space(60).fill(7);
         first.advance(60);
         assert_eq!((first.space(60).len(), first.filled()), (40, &[7; 60][..]));
         let place = first.filled().as_ptr();
         drop(first);
-        let mut second = recycler.take(90);
+        let mut second = pool.take(90);
         assert!(second.filled().is_empty());
         second.space(2).fill(1);
         second.advance(2);
@@ -104,17 +104,17 @@ mod tests {
 
     #[test]
     fn other_sizes_have_memory_of_their_own() {
-        let recycler = Recycler::new(100);
+        let pool = BufferPool::new(100);
         for bytes in [0, 74, 101] {
-            assert_eq!(recycler.take(bytes).space(1000).len(), bytes);
+            assert_eq!(pool.take(bytes).space(1000).len(), bytes);
         }
-        assert!(recycler.idle.lock().is_empty());
+        assert!(pool.idle.lock().is_empty());
     }
 
     #[test]
     fn what_lies_unused_is_bounded() {
-        let recycler = Recycler::new(IDLE_BYTES_MAX / 4);
-        drop([(); 9].map(|()| recycler.take(IDLE_BYTES_MAX / 4)));
-        assert_eq!(recycler.idle.lock().len(), 4);
+        let pool = BufferPool::new(IDLE_BYTES_MAX / 4);
+        drop([(); 9].map(|()| pool.take(IDLE_BYTES_MAX / 4)));
+        assert_eq!(pool.idle.lock().len(), 4);
     }
 }
