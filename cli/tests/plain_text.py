@@ -156,6 +156,7 @@ def run(tenfour, wire_encryption, modes):
         places["disks"] = found(texts, files(path for path in folder.rglob("*") if path.name != "master.key"))
         logs = [status, *files(folder.glob("logs/*"))]
         assert all(any(known in log for log in logs) for known in (b"DEBUG", b"s3:PutObject")), "all is logged that can be"
+        assert not any(b"plain text" in log for log in logs), "no process refuses another, or warns of it"
         places["logs"] = found({**texts, "secret": SECRET.encode()}, logs)
     heard = list(recorder.heard)
     assert sum(map(len, heard)) > len(PART), "the shards went over this network"
