@@ -4,6 +4,8 @@
 //! newer one and never lowered: from then on there may be things in the stores that older processes cannot read. What a level
 //! brought is sent and stored from that level on, and not before.
 //!
+//! Level 2 is release d270f17 and level 3 is release be64bb09. Both are closed; level 4 is open.
+//!
 //! **To add something**, put the new variant at the end of its enum. That is all: whatever stands behind the variants counted in [`Grown`] is of the
 //! newest level, and the handles that send it hold it back until the cluster is there. Who releases a version adds the counts of its
 //! level here and opens the next. A new *field* needs a version step of its own (`crate::Wire`), written by the cluster's level.
@@ -25,7 +27,7 @@ impl Level {
     /// The level of processes which say nothing of levels.
     pub const FIRST: Self = Self(1);
     /// The newest that this build speaks.
-    pub const NEWEST: Self = Self(3);
+    pub const NEWEST: Self = Self(4);
 
     /// The newest that this process speaks.
     pub fn of_process() -> Self {
@@ -90,13 +92,13 @@ pub const GROUPS_MOVE: Level = Level(3);
 pub struct Grown(&'static [u32]);
 
 /// Commands of group 0.
-pub const CLUSTER_COMMANDS: Grown = Grown(&[15, 27]);
+pub const CLUSTER_COMMANDS: Grown = Grown(&[15, 27, 44]);
 /// Reads of group 0.
-pub const CLUSTER_QUERIES: Grown = Grown(&[4, 11]);
+pub const CLUSTER_QUERIES: Grown = Grown(&[4, 11, 18]);
 /// Commands of the index groups.
-pub const INDEX_COMMANDS: Grown = Grown(&[9, 10]);
+pub const INDEX_COMMANDS: Grown = Grown(&[9, 10, 21]);
 /// Reads of the index groups.
-pub const INDEX_QUERIES: Grown = Grown(&[9, 13]);
+pub const INDEX_QUERIES: Grown = Grown(&[9, 13, 22]);
 
 impl Grown {
     /// The level that brought a value's variant.
