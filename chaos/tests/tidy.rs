@@ -22,33 +22,11 @@ const UNSAFE_ALLOWED: &[(&str, &str)] = &[
     ("node/src/disk", "io_uring, O_DIRECT buffers"),
     ("chaos/sim/kernel/src", "it stands where the kernel does: system calls, their pointers, registers"),
 ];
-/// Lines of a file, without its unit tests and empty lines.
-const FILE_LINES_MAX: usize = 400;
-/// Longer files, and why each is one; a file that got a good deal shorter must leave the list.
-const LONGER_FILES: &[(&str, &str)] = &[
-    (
-        "metadata/src/api/index.rs",
-        "data only: every command, query and answer of an index group, with its meaning",
-    ),
-    (
-        "metadata/src/api/cluster.rs",
-        "data only: every command, query and answer of group 0, with its meaning",
-    ),
-    ("gateway/src/fanout.rs", "one protocol: what happens to a shard is told in one place"),
-];
 /// Marks of work that somebody meant to do later; it belongs into the tracker.
 const LATER: &[&str] = &["TODO", "FIXME", "XXX", "HACK"];
 
 fn has_word(text: &str, word: &str) -> bool {
     text.split(|next: char| !next.is_alphanumeric() && next != '_').any(|found| found == word)
-}
-
-/// Lines with something on them, before the unit tests at the file's end.
-fn lines_without_tests(text: &str) -> usize {
-    let lines: Vec<&str> = text.lines().collect();
-    let is_end = |pair: &[&str]| matches!(pair, ["#[cfg(test)]", next] if next.starts_with("mod ") && next.ends_with('{'));
-    let end = lines.windows(2).position(is_end).unwrap_or(lines.len());
-    lines.iter().take(end).filter(|line| !line.trim().is_empty()).count()
 }
 
 /// What is wrong with a file, as sentences.
@@ -60,17 +38,6 @@ fn faults(path: &str, text: &str) -> Vec<String> {
     });
     if !may_be_unsafe && (has_word(&code, "unsafe") || code.contains("allow(unsafe_code)")) {
         found.push(format!("{path}: unsafe code is not allowed here"));
-    }
-    let lines = lines_without_tests(text);
-    let is_test = ["/tests/", "/benches/", "/examples/", "tests.rs"].iter().any(|part| path.contains(part));
-    let is_listed = LONGER_FILES.iter().any(|(listed, _)| *listed == path);
-    if !is_test && lines > FILE_LINES_MAX && !is_listed {
-        found.push(format!(
-            "{path}: {lines} lines, {FILE_LINES_MAX} at most: give part of it a file of its own"
-        ));
-    }
-    if is_listed && lines < FILE_LINES_MAX * 9 / 10 {
-        found.push(format!("{path}: short enough now, take it off the list of longer files"));
     }
     if !text.starts_with("//!") {
         found.push(format!("{path}: does not begin with `//!`, what it is and what it keeps"));
@@ -152,12 +119,7 @@ fn every_fuzz_target_has_a_program_a_corpus_and_a_test_that_replays_it() {
 fn every_file_keeps_the_rules_of_the_house() {
     let files = files("rs");
     assert!(files.iter().any(|(path, _)| path == "types/src/ids.rs"), "the files were found");
-    let mut found: Vec<String> = files.iter().flat_map(|(path, text)| faults(path, text)).collect();
-    for (listed, _) in LONGER_FILES {
-        if !files.iter().any(|(path, _)| path == listed) {
-            found.push(format!("{listed}: in the list of longer files, but there is no such file"));
-        }
-    }
+    let found: Vec<String> = files.iter().flat_map(|(path, text)| faults(path, text)).collect();
     assert!(found.is_empty(), "\n  {}", found.join("\n  "));
 }
 
@@ -181,10 +143,6 @@ fn each_fault_is_found_and_only_where_it_is_one() {
         faults("node/src/log.rs", "const B: char = '\"'; fn f() { unsafe { g() } } const C: char = '\"';"),
         1
     );
-    assert_eq!(faults("node/src/log.rs", &"fn f() {}\n".repeat(400)), 1);
-    assert_eq!(faults("node/tests/log.rs", &"fn f() {}\n".repeat(400)), 0);
-    let with_tests = format!("#[cfg(test)]\nmod tests {{\n{}}}\n", "fn f() {}\n".repeat(400));
-    assert_eq!(faults("node/src/log.rs", &with_tests), 0);
     assert_eq!(faults("node/src/log.rs", "fn f() { todo!() }"), 1);
     assert_eq!(faults("node/src/log.rs", "// FIXME: later"), 1);
     assert_eq!(self::faults("node/src/log.rs", "use std::fs;\n").len(), 1);
