@@ -1,20 +1,26 @@
-//! What was promised with release d270f17: scripts and configuration files written against it work on, and what it stored opens.
+//! Scripts and configuration files written against a release keep working, and the data that it stored opens.
 //!
-//! `released/` holds them as they were then; programs that use the Python package stand beside its own checks. They are not adapted
-//! to what changes here.
+//! `released/` has the files of release d270f17, and `released/be64bb09/` those of be64bb09. They are frozen: never adapt them to a change.
+//! Programs that use the SDKs are in `client/tests/released`.
 
 mod common;
 
-use common::{TestFolder, program, python_tool};
+use common::{TestFolder, Up, program, python_tool};
 use std::path::Path;
 use std::process::Command;
 
 fn passes(mut command: Command) {
     // One cluster at a time.
     let _place = TestFolder::new();
-    let output = command.env("TENFOUR", program()).output().expect("the program runs");
-    let told = [output.stdout, output.stderr].concat();
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&told));
+    succeeds(command.env("TENFOUR", program()));
+}
+
+/// Returns what the command printed.
+fn succeeds(command: &mut Command) -> String {
+    let output = command.output().expect("the program runs");
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{command:?}: {printed}");
+    printed
 }
 
 fn released(name: &str) -> String {
@@ -41,4 +47,64 @@ fn what_scripts_call_works_on() {
     let mut command = Command::new("bash");
     command.args([&released("cli.sh"), "--short"]);
     passes(command);
+}
+
+/// The directory was created elsewhere, so this also shows that a directory of `tenfour up` can be moved.
+#[test]
+fn the_store_of_be64bb09_opens_whole() {
+    let Some(python) = python_tool("python") else { return };
+    let place = TestFolder::new();
+    let data = place.path().join("data");
+    std::fs::create_dir(&data).expect("the data directory");
+    succeeds(Command::new("tar").arg("-xf").arg(released("be64bb09/store.tar.xz")).arg("-C").arg(&data));
+    let up = Up::start(&place, 1, &["--sse-c-without-tls"]);
+    succeeds(
+        Command::new(python)
+            .args([&released("be64bb09/data.py"), "check"])
+            .arg(&data)
+            .env("TENFOUR", program())
+            .env("AWS_EC2_METADATA_DISABLED", "true")
+            .env("AWS_ENDPOINT_URL", &up.endpoints[0])
+            .env("AWS_ACCESS_KEY_ID", &up.credentials.access_key)
+            .env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key),
+    );
+}
+
+/// Asserts that every option in `released` has the same value in `current`, which may have more.
+fn assert_options_kept(path: &str, released: &toml::Value, current: Option<&toml::Value>) {
+    let current = current.unwrap_or_else(|| panic!("{path} is missing"));
+    match (released, current) {
+        (toml::Value::Table(options), _) => {
+            for (name, value) in options {
+                assert_options_kept(&format!("{path}.{name}"), value, current.get(name));
+            }
+        }
+        (toml::Value::Array(items), toml::Value::Array(now)) if items.len() == now.len() => {
+            for (index, item) in items.iter().enumerate() {
+                assert_options_kept(&format!("{path}[{index}]"), item, now.get(index));
+            }
+        }
+        _ => assert_eq!(released, current, "{path}"),
+    }
+}
+
+/// `resolved.toml` has what `tenfour config show` of be64bb09 printed for processes of each file: ids, addresses and disks must not change.
+#[test]
+fn cluster_files_of_be64bb09_configure_the_same_processes() {
+    let resolved = std::fs::read_to_string(released("be64bb09/resolved.toml")).expect("the expected options");
+    let resolved: toml::Table = resolved.parse().expect("TOML");
+    let processes = resolved["process"].as_array().expect("a list of processes");
+    assert!(!processes.is_empty());
+    for process in processes {
+        let [file, host, role] = ["file", "host", "role"].map(|key| process[key].as_str().expect("a string"));
+        let file = released(&format!("be64bb09/{file}"));
+        succeeds(Command::new(program()).args(["config", "check", &file]));
+        let shown = succeeds(
+            Command::new(program()).args(["config", "show", role, "--config", &file, "--host", host]),
+        );
+        let expected = process["options"].as_str().expect("a string");
+        let [expected, shown] =
+            [expected, &shown].map(|text| toml::Value::Table(text.parse().expect("TOML")));
+        assert_options_kept(&format!("{file}: {host}: {role}"), &expected, Some(&shown));
+    }
 }

@@ -1,10 +1,12 @@
 //! A cluster is upgraded process by process, and half-way back, while clients write and read.
 //!
-//! The older version is this one, held at an older level: it sends and stores nothing that a newer level brought, and says so.
+//! The upgrade from be64bb09 runs that release's own binary, which `tools/build-release` builds. For older levels, this build is held at the
+//! level: it sends and stores nothing that a newer level brought, and says so.
 
 mod common;
 
-use common::{TestFolder, Up, block_on, program, signal};
+use common::{TestFolder, Up, block_on, installed_tool, program, signal, soon};
+use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,7 +18,7 @@ use tenfour_metadata::api::{ClusterAnswer, ClusterCommand, ClusterQuery, IndexAn
 use tenfour_placement::NodeState;
 use tenfour_types::{GroupId, Level, NodeId};
 
-/// That of release d270f17, which clusters are upgraded from.
+/// The level of release d270f17.
 const RELEASED: Level = Level(2);
 /// A process is back within this after it was asked to end.
 const BACK_WITHIN: Duration = Duration::from_secs(60);
@@ -67,8 +69,6 @@ impl Load {
 
 /// Has processes started again, of the version that speaks this level.
 async fn restart(up: &Up, metadata: &Metadata, names: &[String], level: Option<Level>) {
-    let before: Vec<u32> = names.iter().flat_map(|name| up.pids_of(name)).collect();
-    assert_eq!(before.len(), names.len(), "{names:?}");
     for name in names {
         let file = up.folder.join(name).join("config.toml");
         let text = std::fs::read_to_string(&file).expect("its configuration");
@@ -78,6 +78,13 @@ async fn restart(up: &Up, metadata: &Metadata, names: &[String], level: Option<L
             if held.is_empty() { plain.join("\n") } else { plain.join("\n").replace("[cluster]", &held) };
         std::fs::write(&file, text).expect("its configuration");
     }
+    restart_unchanged(up, metadata, names).await;
+}
+
+/// Terminates processes, and waits until the supervisor has restarted them and they serve again.
+async fn restart_unchanged(up: &Up, metadata: &Metadata, names: &[String]) {
+    let before: Vec<u32> = names.iter().flat_map(|name| up.pids_of(name)).collect();
+    assert_eq!(before.len(), names.len(), "{names:?}");
     signal(&before, "-TERM");
     let began = Instant::now();
     for name in names {
@@ -260,8 +267,100 @@ fn a_rolling_upgrade_there_and_back_and_there_fails_nobody() {
     std::fs::write(&old, text.replace("[cluster]", "[cluster]\nlevel = 2")).expect("its configuration");
     signal(&up.pids_of("node-05"), "-TERM");
     let began = Instant::now();
-    while !up.log("node-05").contains("the cluster is at level 3: start a newer version of tenfour") {
+    let rejection = format!("the cluster is at level {}: start a newer version of tenfour", Level::NEWEST);
+    while !up.log("node-05").contains(&rejection) {
         assert!(began.elapsed() < BACK_WITHIN, "{}", up.log("node-05"));
         std::thread::sleep(Duration::from_millis(100));
     }
+}
+
+/// Every process goes to this build and back to the release, then all are upgraded. Objects and settings written in each phase stay usable.
+#[test]
+fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
+    let Some(release) = installed_tool("released/be64bb09/tenfour") else { return };
+    let place = TestFolder::new();
+    // The launcher runs this build for the processes that have a marker file, and the release for the others.
+    let (launcher, markers) = (place.path().join("launcher"), place.path().join("upgraded"));
+    std::fs::create_dir(&markers).expect("a directory");
+    let script = format!(
+        "#!/bin/sh\nprogram='{}'\n[ -e '{}'/\"$1\" ] && program=$2\nshift 2\nexec \"$program\" \"$@\"\n",
+        release.display(),
+        markers.display()
+    );
+    std::fs::write(&launcher, script).expect("the launcher");
+    std::fs::set_permissions(&launcher, std::fs::Permissions::from_mode(0o755)).expect("the launcher");
+    let variables = [("TENFOUR_LAUNCHER", launcher.to_str().expect("UTF-8"))];
+    let up = Up::try_start(&place, 2, &["--nodes", "5"], &variables).expect("a cluster of the release");
+    let names = |role: &str, count: u32, width: usize| -> Vec<String> {
+        (1..=count).map(|number| format!("{role}-{number:0width$}")).collect()
+    };
+    let processes = [names("meta", 3, 1), names("node", 5, 2), names("gateway", 2, 1)].concat();
+    // One process of the release keeps the cluster at its level, and so the way back open.
+    let all_but_last = &processes[..processes.len() - 1];
+    block_on(async {
+        let client = up.client(0, "upgraded");
+        client.create_bucket().await.expect("bucket");
+        let metadata = connect(&cluster_section_of(&up.folder).expect("its plan")).await.expect("metadata");
+        assert_eq!(metadata.level(), Level(3));
+        let load = Load::start(vec![up.client(0, "upgraded"), up.client(1, "upgraded")]);
+        let switch = async |name: &String, upgrade: bool| {
+            let marker = markers.join(name);
+            if upgrade { std::fs::write(marker, "") } else { std::fs::remove_file(marker) }
+                .expect("the marker");
+            restart_unchanged(&up, &metadata, std::slice::from_ref(name)).await;
+            let running =
+                std::fs::read_link(format!("/proc/{}/exe", up.pids_of(name)[0])).expect("its binary");
+            assert_eq!(running.ends_with("be64bb09/tenfour"), !upgrade, "{name}");
+        };
+        // Settings are written through the first gateway, and read through both.
+        let tag_bucket = async |phase: &str| {
+            let client = up.client(0, phase);
+            let tags = format!(
+                "<Tagging><TagSet><Tag><Key>phase</Key><Value>{phase}</Value></Tag></TagSet></Tagging>"
+            );
+            soon(async || client.create_bucket().await).await;
+            let body = bytes::Bytes::from(tags);
+            soon(async || client.ask("PUT", None, &[("tagging", "")], &[], body.clone()).await).await;
+        };
+        let assert_tagged = async |phases: &[&str]| {
+            for (gateway, phase) in
+                (0..2).flat_map(|gateway| phases.iter().map(move |phase| (gateway, phase)))
+            {
+                let client = up.client(gateway, phase);
+                let tags = soon(async || {
+                    client.ask("GET", None, &[("tagging", "")], &[], bytes::Bytes::new()).await
+                })
+                .await;
+                assert!(String::from_utf8_lossy(&tags.body).contains(&format!("<Value>{phase}</Value>")));
+            }
+        };
+
+        tag_bucket("before").await;
+        for name in all_but_last {
+            switch(name, true).await;
+        }
+        tag_bucket("mixed").await;
+        assert_tagged(&["before", "mixed"]).await;
+        let (raised, why) = admin_level(&up, &["--raise"]);
+        assert!(!raised && why.contains("the cluster stays at level 3"), "{why}");
+
+        for name in all_but_last.iter().rev() {
+            switch(name, false).await;
+        }
+        tag_bucket("back").await;
+        assert_tagged(&["before", "mixed", "back"]).await;
+
+        for name in &processes {
+            switch(name, true).await;
+        }
+        raise(&up, &metadata).await;
+        tag_bucket("after").await;
+        assert_tagged(&["before", "mixed", "back", "after"]).await;
+        let (objects, _) = load.end().await;
+        assert!(objects > 10);
+        for number in 1..objects {
+            let body = Pattern::new(number, 1 + number * 7_001 % 400_000);
+            client.get_compare(&format!("object-{number}"), &body).await.expect("an acknowledged object");
+        }
+    });
 }

@@ -18,6 +18,8 @@ sys.path.insert(0, str(CLIENT / "python" / "tests"))
 import harness  # noqa: E402 - it is beside the checks of the Python package
 from harness import Cluster, Stopped, check  # noqa: E402
 
+# Examples and headers of release be64bb09, frozen.
+RELEASED = CLIENT / "tests" / "released" / "be64bb09"
 C = ["cc", "-std=gnu11", "-Wall", "-Wextra", "-Werror", "-g"]
 # The package needs no other.
 OFFLINE = {"GOFLAGS": "-mod=mod", "GOTOOLCHAIN": "local", "GOPROXY": "off", "CC": "cc"}
@@ -97,6 +99,14 @@ def cpp_example(sdk):
 
 
 @check
+def released_c_and_cpp_examples(sdk):
+    """With today's headers, as when a user recompiles; and with the release's, as when only the library is replaced."""
+    for headers in [], [f"-I{RELEASED / 'include'}"]:
+        sdk.everywhere(sdk.compiled([*C, *headers], RELEASED / "hello.c"), said="bbbb, 4 of 100000 bytes")
+        sdk.everywhere(sdk.compiled([*CPP, *headers], RELEASED / "hello.cpp"), said="12582912 bytes of step 1")
+
+
+@check
 def c_guards(sdk):
     program = sdk.compiled(C, CLIENT / "c" / "tests" / "guards.c")
     for address in sdk.addresses.values():
@@ -163,21 +173,33 @@ def go_package(sdk):
 
 
 @check
-def go_package_in_another_module(sdk):
+def released_go_example_in_another_module(sdk):
     if not is_there("go", "golang-go"):
         return
     module, path = sdk.folder / "module", "github.com/tenfour-store/tenfour/client/go"
     module.mkdir()
-    shutil.copy(CLIENT / "go" / "examples" / "hello" / "main.go", module)
+    shutil.copy(RELEASED / "main.go", module)
     for command in (("mod", "init", "hello"), ("mod", "edit", "-replace", f"{path}={CLIENT}/go"), ("get", path), ("build", "-o", "hello")):
         sdk.run("go", *command, folder=module, **OFFLINE)
     assert "over tcp" in sdk.run(module / "hello", sdk.addresses["tcp"])
 
 
-@check
-def torch_package(sdk):
+def has_torch():
     if subprocess.run([sys.executable, "-c", "import torch"], capture_output=True).returncode:
         print("SKIPPED: PyTorch is not installed for this Python: it takes 6 GB (pip install torch)", flush=True)
+        return False
+    return True
+
+
+@check
+def released_torch_example(sdk):
+    if has_torch():
+        assert "resumed at step 3" in sdk.run(sys.executable, RELEASED / "train.py", sdk.addresses["tcp"], PYTHONPATH=os.pathsep.join(sys.path))
+
+
+@check
+def torch_package(sdk):
+    if not has_torch():
         return
     python = {"PYTHONPATH": os.pathsep.join(sys.path)}
     sdk.everywhere(sys.executable, CLIENT / "python" / "examples" / "train.py", said="resumed at step 3", **python)

@@ -934,6 +934,13 @@ def programs_written_against_the_release(world):
     told = subprocess.run([sys.executable, program], env=os.environ | variables, capture_output=True, text=True, timeout=300)
     assert told.returncode == 0, told.stdout + told.stderr
 
+    # The example in the README of be64bb09; only its addresses are replaced.
+    example = (Path(__file__).parents[2] / "tests" / "released" / "be64bb09" / "readme.py").read_text()
+    example = example.replace("tcp:127.0.0.1:9100", world.cluster.endpoints["tcp"]).replace("http://127.0.0.1:9000", world.cluster.http)
+    result = subprocess.run([sys.executable, "-c", example], env=os.environ | variables, capture_output=True, text=True, timeout=300)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "step-1/weights 8388608" in result.stdout, result.stdout
+
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)

@@ -1,0 +1,6 @@
+//! Rust programs written against a release must keep compiling. The other files here are run by `check_sdks.py` and the Python package's checks.
+
+#[path = "be64bb09/api.rs"]
+mod api;
+#[path = "be64bb09/example.rs"]
+mod example;
