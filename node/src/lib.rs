@@ -23,6 +23,7 @@ mod scrub;
 mod service;
 pub mod store;
 mod stripe_table;
+mod topology;
 
 pub use backups::BackupRetention;
 pub use collect::Collector;
@@ -31,6 +32,7 @@ pub use missing::one_comes;
 pub use repair::Repair;
 pub use scrub::Scrub;
 pub use service::STAGING_BYTES_MIN;
+pub use topology::TopologyRecorder;
 
 use disk::{Disk, RealDisk};
 use disk_state::DiskState;
@@ -193,6 +195,11 @@ impl Node {
     /// Removes old backups of the metadata from its targets, from now on, for as long as that is held.
     pub fn retain_backups(&self, metadata: Metadata) -> BackupRetention {
         BackupRetention::start(self.inner.follow_targets(), metadata)
+    }
+
+    /// Keeps the addresses of all nodes and metadata replicas on its targets, until the result is dropped.
+    pub fn record_topology(&self, metadata: Metadata) -> TopologyRecorder {
+        TopologyRecorder::start(Arc::clone(&self.inner), metadata)
     }
 
     /// Reads and verifies all its shards again and again, from now on, for as long as that is held. What is bad is rebuilt by

@@ -4,8 +4,10 @@
 //! they lie, so that up to four of fourteen disks may be missing. Nothing here writes a record, and nothing is believed that does not prove what it is:
 //! shards by their digests, pieces of a backup by the cluster key.
 
+mod discovery;
 mod nodes;
 
+pub use discovery::{Discovered, discover};
 pub use nodes::NodePlace;
 
 use crate::store::{Held, OfflineTarget, OpenError, Page, ShardKey};

@@ -9,18 +9,24 @@
 //! [`ToNode::FetchUnverified`] only the client verifies. A shard that is lost is asked for with [`ToNode::Compute`], and comes in the same way.
 //!
 //! **Listing** ([`ToNode::Copies`]) and fetching are all that is left when the metadata is lost: who restores it from the backups on the nodes' disks
-//! knows neither which node is where nor what it holds, and asks each for both ([`Hello::to_whoever_answers`]).
+//! knows neither which node is where nor what it holds, and asks each for both ([`Hello::to_whoever_answers`]). One node is enough to find the
+//! others ([`ToNode::Topology`]).
 //!
 //! The connection's private data is [`Hello`]; both directions are bounded by the fabric's largest SEND
 //! (16 KiB) and by the slots granted.
 
-use crate::{ClusterId, Digest, Epoch, NodeId, Remote, ShardIndex, StripeId, StripeRow, TargetId, Wire};
+use crate::{
+    ClusterId, Digest, Epoch, HostPort, NodeId, Remote, ShardIndex, StripeId, StripeRow, TargetId, Wire,
+};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// Nodes are numbered from 1.
 const NO_NODE: NodeId = NodeId(0);
 /// Copies that one answer names, at most: they fit into one message.
 pub const COPIES_MAX: u16 = 320;
+/// Maximum bytes of an encoded [`Topology`] in one response, so that it fits into a message.
+pub const TOPOLOGY_CHUNK_BYTES: usize = 12 << 10;
 
 /// First words of a client, as the connection's private data.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -158,6 +164,13 @@ pub enum ToNode {
         /// Where to WRITE it: exactly as long as it is.
         into: Remote,
     },
+    /// Requests a chunk of the node's encoded [`Topology`]. Nodes older than level 4 close the connection.
+    Topology {
+        /// Echoed in the response.
+        request: u32,
+        /// Offset of the chunk, in bytes.
+        offset: u32,
+    },
 }
 
 impl Wire for ToNode {
@@ -211,6 +224,13 @@ pub enum FromNode {
         /// Some of it.
         result: Result<Copies, ShardError>,
     },
+    /// A chunk of the node's encoded [`Topology`].
+    Topology {
+        /// Of the request.
+        request: u32,
+        /// Shorter than [`TOPOLOGY_CHUNK_BYTES`] only at the end. Empty at offset 0 if the node has no topology.
+        chunk: Vec<u8>,
+    },
 }
 
 impl Wire for FromNode {
@@ -224,10 +244,27 @@ impl FromNode {
             Self::Fetched { request, .. }
             | Self::Verified { request, .. }
             | Self::Status { request, .. }
-            | Self::Copies { request, .. } => Some(*request),
+            | Self::Copies { request, .. }
+            | Self::Topology { request, .. } => Some(*request),
             Self::Slots { .. } | Self::Stored { .. } => None,
         }
     }
+}
+
+/// The addresses of all nodes and metadata replicas, as one node last saw them. Used only to restore lost metadata, when configuration files may
+/// be older than the cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Topology {
+    /// When the node first saw this state, in milliseconds since 1970. Epochs cannot order topologies, because a restore rewinds them.
+    pub changed_ms: u64,
+    /// The advertised endpoints of each node.
+    pub nodes: BTreeMap<NodeId, Vec<String>>,
+    /// The members of metadata group 0.
+    pub replicas: BTreeMap<u64, HostPort>,
+}
+
+impl Wire for Topology {
+    const NAME: &'static str = "cluster topology";
 }
 
 /// The name of a copy: copies are put in order by it.

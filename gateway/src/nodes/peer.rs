@@ -313,7 +313,8 @@ async fn listen(link: Arc<Link>, credits: Arc<Credits>, shared: Weak<Shared>) ->
                 message @ (FromNode::Fetched { request, .. }
                 | FromNode::Verified { request, .. }
                 | FromNode::Status { request, .. }
-                | FromNode::Copies { request, .. }),
+                | FromNode::Copies { request, .. }
+                | FromNode::Topology { request, .. }),
             ) => link.answered(request, message),
             Ok(FromNode::Slots { .. }) => return "slots a second time".to_owned(),
             Err(error) => return error.to_string(),

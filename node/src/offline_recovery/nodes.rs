@@ -38,6 +38,17 @@ pub struct NodePlace {
     pub endpoints: Vec<Endpoint>,
 }
 
+impl NodePlace {
+    /// A node that listens at these endpoints. Sockets are used only if there is nothing else, since they work only on the node's own host.
+    pub fn new(name: String, endpoints: impl IntoIterator<Item = Endpoint>) -> Self {
+        let (sockets, mut network): (Vec<_>, Vec<_>) =
+            endpoints.into_iter().partition(|endpoint| endpoint.provider() == Provider::Shm);
+        // TCP needs no special hardware on either end.
+        network.sort_by_key(|endpoint| endpoint.provider() != Provider::Tcp);
+        Self { name, endpoints: if network.is_empty() { sockets } else { network } }
+    }
+}
+
 impl Disks {
     /// Finds the targets of these nodes, and says of which there is no answer, and why. What is read from them later on blocks, and needs the runtime
     /// that this is called on.
@@ -46,18 +57,7 @@ impl Disks {
         key: ClusterKey,
         places: &[NodePlace],
     ) -> Result<(Self, Vec<(String, String)>), OpenError> {
-        let endpoints = || places.iter().flat_map(|place| &place.endpoints);
-        let mut providers: Vec<Provider> = Vec::new();
-        for provider in endpoints().map(Endpoint::provider) {
-            if !providers.contains(&provider) {
-                providers.push(provider);
-            }
-        }
-        // Whoever can be reached over TCP need not be by a device.
-        let optional: Vec<_> =
-            providers.iter().copied().filter(|provider| *provider == Provider::Verbs).collect();
-        let config = DomainConfig::carrying(providers, "restore", key.clone(), POOL_BYTES);
-        let domain = Domain::open_without(config, &optional)?;
+        let domain = domain_for(&key, places)?;
         let found = join_all(places.iter().map(|place| targets_of(&domain, cluster, place))).await;
         let (mut targets, mut failed) = (Vec::<Box<dyn Readable>>::new(), Vec::new());
         let mut known = BTreeSet::new();
@@ -74,6 +74,22 @@ impl Disks {
         }
         Ok((Self { cluster, key, targets }, failed))
     }
+}
+
+/// A fabric domain with the providers that these nodes need.
+pub(super) fn domain_for(key: &ClusterKey, places: &[NodePlace]) -> Result<Domain, OpenError> {
+    let endpoints = || places.iter().flat_map(|place| &place.endpoints);
+    let mut providers: Vec<Provider> = Vec::new();
+    for provider in endpoints().map(Endpoint::provider) {
+        if !providers.contains(&provider) {
+            providers.push(provider);
+        }
+    }
+    // Whoever can be reached over TCP need not be by a device.
+    let optional: Vec<_> =
+        providers.iter().copied().filter(|provider| *provider == Provider::Verbs).collect();
+    let config = DomainConfig::carrying(providers, "restore", key.clone(), POOL_BYTES);
+    Domain::open_without(config, &optional)
 }
 
 /// The targets of a node, and why others cannot be read.

@@ -41,6 +41,7 @@ use postponed::Postponed;
 use progress::Counters;
 use round::{Outcome, Round, Waiting};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_metadata::api::cluster::RepairProgress;
 use tenfour_metadata::{Metadata, MetadataError};
@@ -90,6 +91,11 @@ impl Repair {
     pub fn progress(&self) -> RepairProgress {
         self.counters.progress()
     }
+
+    /// How many targets the last complete round covered: they have all shards that could be fetched for them then. 0 before the first one.
+    pub fn targets_checked(&self) -> usize {
+        self.counters.targets_checked.load(Ordering::Relaxed)
+    }
 }
 
 /// What every round works with.
@@ -124,6 +130,7 @@ impl Worker {
         let mut next_spread = Instant::now();
         loop {
             self.targets.clone_from(&opened.borrow());
+            let in_service = self.targets.values().filter(|target| target.is_in_service()).count();
             let epoch = self.metadata.map().epoch;
             let outcome = Round::of(&self).run().await;
             self.counters.rest();
@@ -132,7 +139,9 @@ impl Worker {
                     sleep(TRY_AGAIN.scaled()).await;
                     continue;
                 }
-                Ok(Outcome::Done | Outcome::NotAll) => {}
+                Ok(Outcome::Done | Outcome::NotAll) => {
+                    self.counters.targets_checked.store(in_service, Ordering::Relaxed)
+                }
                 Err(error) => tracing::warn!(%error, "repair goes on later"),
             }
             if Instant::now() >= next_spread {

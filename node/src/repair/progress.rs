@@ -1,7 +1,7 @@
 //! What repair has done and what is left: for heartbeats, and so for `status`.
 
 use parking_lot::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 use tenfour_metadata::api::cluster::RepairProgress;
 
@@ -11,6 +11,8 @@ pub(super) struct Counters {
     shards_rebuilt: AtomicU64,
     bytes_rebuilt: AtomicU64,
     bytes_read: AtomicU64,
+    /// The number of targets that were in service at the start of the last complete round.
+    pub(super) targets_checked: AtomicUsize,
     /// While a round rebuilds shards: since when, and what had been made before it.
     round: Mutex<Option<(Instant, u64)>>,
 }

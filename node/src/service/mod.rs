@@ -23,7 +23,7 @@ use epoch_check::EpochCheck;
 use parking_lot::RwLock;
 use std::sync::{Arc, Weak};
 use tenfour_rdma::Buffer;
-use tenfour_types::shard_service::{ShardError, TargetStatus};
+use tenfour_types::shard_service::{ShardError, TargetStatus, Topology};
 use tenfour_types::{ClusterId, NodeId, TargetId};
 use tokio::sync::watch;
 
@@ -38,6 +38,8 @@ pub(crate) struct Inner {
     pub(crate) epoch_check: EpochCheck,
     /// Who computes shards for other nodes, while this one repairs.
     helper: RwLock<Weak<Helper>>,
+    /// The topology that the metadata service reported last.
+    topology: RwLock<Option<Arc<Topology>>>,
     cluster: ClusterId,
     node: NodeId,
     slots_per_peer: u16,
@@ -66,6 +68,7 @@ impl Inner {
             disk_states,
             epoch_check: EpochCheck::new(node),
             helper: RwLock::default(),
+            topology: RwLock::default(),
             cluster,
             node,
             slots_per_peer,
@@ -103,6 +106,21 @@ impl Inner {
     /// From now on shards are computed for other nodes, for as long as the helper is there.
     pub(crate) fn help_with(&self, helper: &Arc<Helper>) {
         *self.helper.write() = Arc::downgrade(helper);
+    }
+
+    /// The last topology from the metadata service or, if there was none since the start, the newest one on the open targets.
+    pub(crate) fn topology(&self) -> Option<Arc<Topology>> {
+        let live = self.topology.read().clone();
+        live.or_else(|| {
+            self.targets()
+                .values()
+                .filter_map(|target| target.topology())
+                .max_by_key(|stored| stored.changed_ms)
+        })
+    }
+
+    pub(crate) fn set_topology(&self, topology: Arc<Topology>) {
+        *self.topology.write() = Some(topology);
     }
 
     fn helper(&self) -> Option<Arc<Helper>> {

@@ -24,7 +24,7 @@ use tenfour_rdma::{
 use tenfour_types::Wire;
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::record::{RECORD_BYTES_MAX, TABLE_OFFSET};
-use tenfour_types::shard_service::{FromNode, ShardError, ShardRef, ToNode};
+use tenfour_types::shard_service::{FromNode, ShardError, ShardRef, TOPOLOGY_CHUNK_BYTES, ToNode};
 use tokio::sync::{mpsc, watch};
 
 /// Fetches of one peer that wait for memory or for the disk; more are refused.
@@ -239,6 +239,11 @@ impl Session {
             ToNode::Status { request } => {
                 let targets = self.inner.statuses();
                 self.send(&FromNode::Status { request, targets }).await
+            }
+            ToNode::Topology { request, offset } => {
+                let encoded = self.inner.topology().map(|topology| topology.to_bytes()).unwrap_or_default();
+                let chunk = encoded.into_iter().skip(offset as usize).take(TOPOLOGY_CHUNK_BYTES).collect();
+                self.send(&FromNode::Topology { request, chunk }).await
             }
             ToNode::Copies { request, target, after, most } => {
                 let error = match self.inner.target(target) {

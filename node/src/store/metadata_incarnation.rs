@@ -10,7 +10,7 @@
 //! one, does not know which shards are needed. Invariant: the file is replaced whole, by a rename.
 
 use super::fields::Fields;
-use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine, read_one};
+use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, read_one};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use tenfour_erasure::crc64;
@@ -81,19 +81,7 @@ impl MetadataIncarnation {
 
     /// Notes it, durably.
     pub(super) fn write<D: Disk>(&self, disk: &D) -> io::Result<()> {
-        if disk.list()?.iter().any(|name| name == DRAFT) {
-            disk.remove(DRAFT)?;
-        }
-        let file = disk.create(DRAFT)?;
-        let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
-        for (place, byte) in block.iter_mut().zip(self.to_bytes()) {
-            *place = byte;
-        }
-        let mut engine = disk.engine()?;
-        engine.write(&file, 0, &[&*block])?;
-        engine.flush(&file)?;
-        disk.rename(DRAFT, FILE)?;
-        disk.flush_folder()
+        super::small_file::replace(disk, FILE, DRAFT, &self.to_bytes())
     }
 }
 

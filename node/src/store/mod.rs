@@ -30,9 +30,11 @@ mod replay;
 mod scan;
 mod segment;
 mod shared;
+mod small_file;
 mod space;
 mod superblock;
 mod timing;
+mod topology;
 mod view;
 
 pub use appender::commit::{DeleteAnswer, Durable, StoreAnswer, StoreOutcome};
@@ -46,6 +48,8 @@ pub use record::{RecordMemory, ShardKey, Verified};
 pub use segment::{FIRST_RECORD, SegmentHeader, file_name};
 pub use shared::OnPoison;
 pub use superblock::{SUPERBLOCK, Superblock, superblock_of};
+pub(crate) use topology::TOPOLOGY_BYTES_MAX;
+pub use topology::topology_of;
 
 use crate::disk::{BLOCK_BYTES, Disk, Kind};
 use appender::{Append, Appender};
@@ -61,7 +65,7 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use tenfour_types::figures::DiskFigures;
 use tenfour_types::level::NOTED_HEADERS;
-use tenfour_types::shard_service::{ShardError, TargetStatus};
+use tenfour_types::shard_service::{ShardError, TargetStatus, Topology};
 use tenfour_types::{ClusterId, Level, NodeId, TargetId};
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use view::View;
@@ -105,6 +109,8 @@ pub struct Target<M> {
     settings: TargetSettings,
     /// Held shared by who relies on a copy that he found, alone by who buries copies.
     burial: RwLock<()>,
+    /// The content of its `topology` file.
+    topology: Mutex<Option<Arc<Topology>>>,
 }
 
 #[derive(Default)]
@@ -163,6 +169,7 @@ impl<M: RecordMemory> Target<M> {
     ) -> Result<Self, OpenError> {
         let open::Recovered { index, space, torn } =
             open::recover(&disk, &held.superblock, settings.capacity_bytes, progress, segments_max)?;
+        let topology = Mutex::new(topology::read(&disk).map(Arc::new));
         let health = Arc::new(Health::new(settings.target, disk.folder(), on_poison));
         let shared = Arc::new(Shared { disk, held, index, space, health, rebuilding: Progress::default() });
         shared.count_free()?;
@@ -177,6 +184,7 @@ impl<M: RecordMemory> Target<M> {
             threads,
             settings,
             burial: RwLock::new(()),
+            topology,
         };
         let maintenance = Maintenance::new(Arc::clone(&shared))?;
         let compactor = Compactor::new(Arc::clone(&shared), Arc::clone(&append))?;
@@ -317,6 +325,18 @@ impl<M> Target<M> {
     /// Notes what it knows of its metadata service, durably. Writes to the disk.
     pub fn remember(&self, metadata: &MetadataIncarnation) -> io::Result<()> {
         self.view.remember(metadata)
+    }
+
+    /// The cluster topology that is stored on this disk.
+    pub(crate) fn topology(&self) -> Option<Arc<Topology>> {
+        self.topology.lock().clone()
+    }
+
+    /// Stores the cluster topology durably. Blocks.
+    pub(crate) fn store_topology(&self, topology: Arc<Topology>) -> io::Result<()> {
+        self.view.write_topology(&topology)?;
+        *self.topology.lock() = Some(topology);
+        Ok(())
     }
 
     /// The copies that it holds, in the order of their stripes: about `most` of those after a name. Reads the disk: not for a thread

@@ -10,7 +10,7 @@ use crate::disk::{Disk, Kind};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use tenfour_types::shard_service::ShardError;
+use tenfour_types::shard_service::{ShardError, Topology};
 
 /// What [`Target`] asks of the shared state, whatever the disk's type.
 pub(super) trait View: Holdings {
@@ -22,6 +22,7 @@ pub(super) trait View: Holdings {
     fn copies(&self, after: Option<ShardKey>, most: usize) -> Result<Page, ShardError>;
     fn metadata_incarnation(&self) -> io::Result<Option<MetadataIncarnation>>;
     fn remember(&self, metadata: &MetadataIncarnation) -> io::Result<()>;
+    fn write_topology(&self, topology: &Topology) -> io::Result<()>;
     fn rebuilding(&self) -> Option<&Progress>;
     fn is_answering(&self) -> bool;
     fn note_headers(&self);
@@ -57,6 +58,11 @@ impl<D: Disk> View for Arc<Shared<D>> {
     }
     fn remember(&self, metadata: &MetadataIncarnation) -> io::Result<()> {
         metadata.write(&self.disk)
+    }
+    fn write_topology(&self, topology: &Topology) -> io::Result<()> {
+        // Leave nothing in the mount point if the disk was unmounted a moment ago.
+        self.disk.identity(super::superblock::SUPERBLOCK)?;
+        super::topology::write(&self.disk, topology)
     }
     fn rebuilding(&self) -> Option<&Progress> {
         (self.index.is_broken() || self.index.is_partial()).then_some(&self.rebuilding)

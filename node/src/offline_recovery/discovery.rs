@@ -1,0 +1,148 @@
+//! Finds all nodes and metadata replicas of a cluster that has no metadata, starting from any of its nodes.
+
+use super::nodes::{NodePlace, domain_for};
+use crate::peer::{ANSWER_DEADLINE, Peer};
+use crate::store::TOPOLOGY_BYTES_MAX;
+use futures::future::join_all;
+use std::collections::BTreeSet;
+use tenfour_rdma::{Advertised, ClusterKey, Domain, OpenError};
+use tenfour_types::shard_service::{FromNode, Hello, TOPOLOGY_CHUNK_BYTES, ToNode, Topology};
+use tenfour_types::{ClusterId, NodeId, Wire};
+
+/// The result of [`discover`].
+#[derive(Debug, Default)]
+pub struct Discovered {
+    /// The seeds, followed by the nodes that were learned from them. Includes those that did not respond.
+    pub nodes: Vec<NodePlace>,
+    /// The newest topology that any node reported.
+    pub topology: Option<Topology>,
+}
+
+/// Queries the seeds for their topology, then the nodes that the newest one names, and so on until no new address turns up. A seed that was down for
+/// a long time is therefore enough, if it knows one node that is still there.
+pub async fn discover(
+    cluster: ClusterId,
+    key: &ClusterKey,
+    seeds: Vec<NodePlace>,
+) -> Result<Discovered, OpenError> {
+    let (mut found, mut responded, mut pending) = (Discovered::default(), BTreeSet::new(), seeds);
+    while pending.iter().any(|place| !place.endpoints.is_empty()) {
+        let domain = domain_for(key, &pending)?;
+        let responses = join_all(pending.iter().map(|place| query(&domain, cluster, place))).await;
+        for (node, topology) in responses.into_iter().flatten() {
+            responded.insert(node);
+            found.topology =
+                found.topology.take().into_iter().chain(topology).max_by_key(|one| one.changed_ms);
+        }
+        found.nodes.append(&mut pending);
+        let was_tried = |place: &NodePlace| {
+            let mut endpoints = place.endpoints.iter();
+            endpoints.all(|endpoint| found.nodes.iter().any(|known| known.endpoints.contains(endpoint)))
+        };
+        let listed = found.topology.iter().flat_map(|topology| &topology.nodes);
+        let new = listed
+            .filter(|(id, _)| !responded.contains(*id))
+            .map(|(id, advertised)| place_of(*id, advertised));
+        pending = new.filter(|place| !was_tried(place)).collect();
+    }
+    found.nodes.append(&mut pending);
+    Ok(found)
+}
+
+fn place_of(id: NodeId, advertised: &[String]) -> NodePlace {
+    let parsed = advertised.iter().filter_map(|text| text.parse::<Advertised>().ok());
+    NodePlace::new(format!("node {}", id.0), parsed.map(|advertised| advertised.endpoint))
+}
+
+/// The id of the node that responds at `place`, and its topology if it has one.
+async fn query(domain: &Domain, cluster: ClusterId, place: &NodePlace) -> Option<(NodeId, Option<Topology>)> {
+    let hello = Hello::to_whoever_answers(cluster);
+    for endpoint in place.endpoints.iter().filter(|endpoint| domain.carries(endpoint.provider())) {
+        // Unreachable nodes are reported when their disks are listed.
+        let Ok(peer) = Peer::connect(domain, endpoint, &hello).await else { continue };
+        let topology = topology_of(&peer).await;
+        peer.close().await;
+        return Some((peer.node(), topology));
+    }
+    None
+}
+
+async fn topology_of(peer: &Peer) -> Option<Topology> {
+    let mut encoded = Vec::new();
+    while encoded.len() < TOPOLOGY_BYTES_MAX {
+        let offset = encoded.len() as u32;
+        let response = peer.ask(ANSWER_DEADLINE, |request| ToNode::Topology { request, offset }).await;
+        let Ok(FromNode::Topology { chunk, .. }) = response else { return None };
+        encoded.extend_from_slice(&chunk);
+        if chunk.len() < TOPOLOGY_CHUNK_BYTES {
+            break;
+        }
+    }
+    Topology::from_bytes(&encoded).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Node, NodeConfig, STAGING_BYTES_MIN, TargetConfig};
+    use std::path::Path;
+    use std::sync::Arc;
+    use tenfour_rdma::Fabric;
+    use tenfour_types::TargetId;
+
+    const CLUSTER: ClusterId = ClusterId([1; 16]);
+
+    fn key() -> ClusterKey {
+        ClusterKey::from_bytes([3; 32])
+    }
+
+    async fn start(id: u32, folder: &Path) -> Node {
+        let target = TargetConfig {
+            id: TargetId(id),
+            folder: folder.to_owned(),
+            capacity_bytes: 64 << 20,
+            create: true,
+        };
+        let config = NodeConfig {
+            fabric: Fabric::Auto.endpoints(&["tcp:127.0.0.1:0".to_owned()]).unwrap(),
+            targets: vec![target],
+            staging_bytes: STAGING_BYTES_MIN,
+            segment_bytes: 8 << 20,
+            ..NodeConfig::new(CLUSTER, key(), NodeId(id))
+        };
+        Node::start(config).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn stale_seed_leads_to_the_newest_topology() {
+        let folders = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let mut nodes = Vec::new();
+        for (id, folder) in (1..).zip(&folders) {
+            nodes.push(start(id, folder.path()).await);
+        }
+        let topology = |changed_ms, count: usize, replicas: u64| Topology {
+            changed_ms,
+            nodes: (1..)
+                .map(NodeId)
+                .zip(nodes.iter().map(|node| vec![node.endpoints()[0].to_string()]))
+                .take(count)
+                .collect(),
+            replicas: (1..=replicas)
+                .map(|id| (id, format!("meta-{id}.example:9101").parse().unwrap()))
+                .collect(),
+        };
+        let (stale, newest) = (topology(10, 2, 3), topology(20, 3, 1500));
+        assert!(newest.to_bytes().len() > 2 * TOPOLOGY_CHUNK_BYTES);
+        nodes[0].inner.set_topology(Arc::new(stale));
+        nodes[1].target(TargetId(2)).unwrap().store_topology(Arc::new(newest.clone())).unwrap();
+
+        let seed = NodePlace::new("seed".to_owned(), nodes[0].endpoints().to_vec());
+        let found = discover(CLUSTER, &key(), vec![seed]).await.unwrap();
+        let names: Vec<&str> = found.nodes.iter().map(|place| place.name.as_str()).collect();
+        assert_eq!(names, ["seed", "node 2", "node 3"]);
+        assert_eq!(found.topology, Some(newest));
+        for node in nodes {
+            node.shutdown().await;
+        }
+    }
+}

@@ -1,0 +1,21 @@
+//! Atomic replacement of a target's small files.
+
+use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine};
+use std::io;
+
+/// Writes `bytes`, padded with zeros to whole blocks, to `draft`, and renames that to `name`. A crash leaves the old file or the new one.
+pub(super) fn replace<D: Disk>(disk: &D, name: &str, draft: &str, bytes: &[u8]) -> io::Result<()> {
+    if disk.list()?.iter().any(|found| found == draft) {
+        disk.remove(draft)?;
+    }
+    let file = disk.create(draft)?;
+    let mut blocks = AlignedBuffer::zeroed(bytes.len().next_multiple_of(BLOCK_BYTES));
+    for (place, byte) in blocks.iter_mut().zip(bytes) {
+        *place = *byte;
+    }
+    let mut engine = disk.engine()?;
+    engine.write(&file, 0, &[&*blocks])?;
+    engine.flush(&file)?;
+    disk.rename(draft, name)?;
+    disk.flush_folder()
+}

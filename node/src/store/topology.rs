@@ -1,0 +1,87 @@
+//! The file `topology` of a target: the addresses of the cluster's nodes and metadata replicas, for restoring lost metadata.
+//!
+//! ```text
+//!      0  magic "10-4topo" | 8 length u32 | 12 crc64 of the body u64 | 20 body: an encoded `Topology` | zeros up to a multiple of 4096
+//! ```
+//!
+//! The file is replaced atomically, by a rename.
+
+use super::fields::Fields;
+use super::superblock::superblock_of;
+use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, RealDisk, read_one};
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use tenfour_erasure::crc64;
+use tenfour_types::shard_service::Topology;
+use tenfour_types::{ClusterId, Wire};
+
+const FILE: &str = "topology";
+const DRAFT: &str = "topology.new";
+const MAGIC: [u8; 8] = *b"10-4topo";
+/// Far more than the addresses of the largest cluster need.
+pub(crate) const TOPOLOGY_BYTES_MAX: usize = 16 << 20;
+
+/// The topology that is stored in a directory, if that is a target of `cluster`. Blocks.
+pub fn topology_of(folder: &Path, cluster: ClusterId) -> Option<Topology> {
+    superblock_of(folder).ok()?.filter(|superblock| superblock.cluster == cluster)?;
+    read(&RealDisk::open_plain(folder).ok()?)
+}
+
+/// `None` if the file is missing or damaged. Either way the node writes it again, and other disks have copies.
+pub(super) fn read<D: Disk>(disk: &D) -> Option<Topology> {
+    let read = || {
+        let file = disk.open(FILE)?;
+        let length = disk.length(&file)? as usize;
+        if !(1..=TOPOLOGY_BYTES_MAX).contains(&length) || !length.is_multiple_of(BLOCK_BYTES) {
+            return Err(ErrorKind::InvalidData.into());
+        }
+        let mut bytes = AlignedBuffer::zeroed(length);
+        read_one(&mut disk.engine()?, &file, 0, &mut bytes)?;
+        decode(&bytes).ok_or_else(|| io::Error::from(ErrorKind::InvalidData))
+    };
+    let result: io::Result<Topology> = read();
+    if let Some(error) = result.as_ref().err().filter(|error| error.kind() != ErrorKind::NotFound) {
+        tracing::warn!(folder = %disk.folder().display(), %error, "ignoring an unreadable topology file");
+    }
+    result.ok()
+}
+
+fn decode(bytes: &[u8]) -> Option<Topology> {
+    let mut fields = Fields(bytes);
+    let magic: [u8; 8] = fields.take()?;
+    let (length, crc) = (u32::from_le_bytes(fields.take()?), u64::from_le_bytes(fields.take()?));
+    let body = fields.0.get(..length as usize).filter(|body| magic == MAGIC && crc64(body) == crc)?;
+    Topology::from_bytes(body).ok()
+}
+
+pub(super) fn write<D: Disk>(disk: &D, topology: &Topology) -> io::Result<()> {
+    let body = topology.to_bytes();
+    let bytes = [&MAGIC[..], &(body.len() as u32).to_le_bytes(), &crc64(&body).to_le_bytes(), &body].concat();
+    super::small_file::replace(disk, FILE, DRAFT, &bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::FaultyDisk;
+    use tenfour_types::NodeId;
+
+    #[test]
+    fn topology_survives_a_power_cut_and_damage_is_detected() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = FaultyDisk::new(folder.path());
+        assert_eq!(read(&disk), None);
+        let topology = Topology {
+            changed_ms: 7,
+            nodes: (1..=999).map(|id| (NodeId(id), vec![format!("tcp:storage-{id}.example:9201")])).collect(),
+            replicas: [(4, "meta-4:9101".parse().unwrap())].into(),
+        };
+        write(&disk, &topology).unwrap();
+        assert_eq!(read(&disk.after_power_cut(0, folder.path())), Some(topology));
+        for offset in [0, 9, 13, 20, 5000] {
+            let disk = disk.after_power_cut(0, folder.path());
+            disk.damage(FILE, |bytes| bytes[offset] ^= 1);
+            assert_eq!(read(&disk), None, "{offset}");
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Keeps the addresses of all nodes and metadata replicas on each of the node's disks, so that they outlive the metadata.
+
+use crate::background::Background;
+use crate::service::Inner;
+use crate::store::Target;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+use tenfour_metadata::Metadata;
+use tenfour_rdma::Buffer;
+use tenfour_types::Scaled;
+use tenfour_types::level::STORED_TOPOLOGY;
+use tenfour_types::shard_service::Topology;
+use tokio::time::sleep;
+
+/// Interval between checks for a changed topology. They read only the client's caches.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause after a failed write.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// Records the cluster topology until dropped.
+pub struct TopologyRecorder {
+    _task: Background,
+}
+
+impl TopologyRecorder {
+    pub(crate) fn start(inner: Arc<Inner>, metadata: Metadata) -> Self {
+        let _task = Background::start(async move {
+            // One task per disk, so that a hung disk does not delay the others.
+            let mut writes: HashMap<_, Background> = HashMap::new();
+            loop {
+                let current = current(&metadata, inner.topology());
+                inner.set_topology(Arc::clone(&current));
+                writes.retain(|_, write| !write.has_ended());
+                for (id, target) in inner.targets() {
+                    let is_stale = target.topology().as_ref() != Some(&current);
+                    if is_stale && !target.is_poisoned() && metadata.level() >= STORED_TOPOLOGY {
+                        let start = || Background::start(store(target, Arc::clone(&current)));
+                        writes.entry(id).or_insert_with(start);
+                    }
+                }
+
+                sleep(POLL_INTERVAL.scaled()).await;
+            }
+        });
+        Self { _task }
+    }
+}
+
+/// The topology as the client sees it, or `known` if that is unchanged.
+fn current(metadata: &Metadata, known: Option<Arc<Topology>>) -> Arc<Topology> {
+    let known = known.unwrap_or_default();
+    let nodes: BTreeMap<_, _> =
+        metadata.map().nodes.iter().map(|(id, node)| (*id, node.endpoints.clone())).collect();
+    // The client knows no replicas just after it has connected, or while the membership is still the initial one.
+    let learned = metadata.replicas().borrow().addresses.clone();
+    let replicas = if learned.is_empty() { known.replicas.clone() } else { learned };
+    if known.nodes == nodes && known.replicas == replicas {
+        return known;
+    }
+    let now_ms = UNIX_EPOCH.elapsed().map_or(0, |now| now.as_millis() as u64);
+    Arc::new(Topology { changed_ms: now_ms.max(known.changed_ms.saturating_add(1)), nodes, replicas })
+}
+
+async fn store(target: Arc<Target<Buffer>>, topology: Arc<Topology>) {
+    if let Ok(Err(error)) = target.look(move |target| target.store_topology(topology)).await {
+        tracing::warn!(target_id = %target.id(), %error, "failed to store the cluster topology; will retry");
+        sleep(RETRY_DELAY.scaled()).await;
+    }
+}
