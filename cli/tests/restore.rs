@@ -1,6 +1,7 @@
 //! The metadata of a whole cluster is lost, and comes back from a backup on its nodes' disks, or from the replica that is left.
 
 mod common;
+mod recovery;
 
 use bytes::Bytes;
 use common::{Process, TestFolder, Up, block_on, program, signal, soon};
@@ -245,7 +246,7 @@ impl Hosts {
             )
         };
         let text = format!(
-            "[cluster]\nid = \"{}\"\nkey_file = \"{folder}/cluster.key\"\n[meta]\ncredentials_file = \"{folder}/credentials\"\n\
+            "[cluster]\nid = \"{}\"\nkey_file = \"{folder}/cluster.key\"\n[meta]\nfolder = \"{folder}/meta\"\ncredentials_file = \"{folder}/credentials\"\n\
              [node]\ncapacity = \"256MiB\"\nsegment = \"8MiB\"\n[gateway]\ndrain = \"0\"\nmetadata_backup_every = \"0\"\n{}{}{}",
             "7d".repeat(16),
             host(1),
@@ -271,8 +272,11 @@ impl Hosts {
 
     /// Starts a process, which need not become ready.
     fn start(&self, role: &str, host: u32, timeout_scale: &str) -> Process {
+        self.spawn(self.command(&[role]), role, host, timeout_scale)
+    }
+
+    fn spawn(&self, mut command: Command, role: &str, host: u32, timeout_scale: &str) -> Process {
         let log = fs::File::create(self.place.path().join(format!("{role}-{host}.log"))).expect("its log");
-        let mut command = self.command(&[role]);
         command
             .env("TENFOUR_HOST", format!("host-{host}"))
             .env("TENFOUR__CLUSTER__TIMEOUT_SCALE", timeout_scale);

@@ -60,6 +60,9 @@ pub struct NodeFile {
     /// shrinks; 0 for as many as it can.
     #[serde(default = "defaults::rebalance_bandwidth")]
     pub rebalance_bandwidth: ByteSize,
+    /// Where `/-/ready` is served over HTTP; nowhere by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ready_listen: Option<HostPort>,
     /// What is logged, as in `TENFOUR_LOG`, which it counts for more than. Read again on SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_level: Option<String>,
@@ -126,6 +129,9 @@ pub struct MetaFile {
     pub log_archive: ByteSize,
     /// A file with the root user's keys (`access_key`, `secret_key`), used when the cluster is founded.
     pub credentials_file: Option<PathBuf>,
+    /// Where `/-/ready` is served over HTTP; nowhere by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ready_listen: Option<HostPort>,
     /// What is logged, as in `TENFOUR_LOG`, which it counts for more than. Read again on SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_level: Option<String>,

@@ -15,7 +15,8 @@ use toml::{Table, Value};
 use zeroize::Zeroize;
 
 /// Options of a replica's own file that are of that replica alone.
-const OWN_OPTIONS: [&str; 6] = ["id", "listen", "peers", "credentials_file", "replace_lost", "replaces"];
+const OWN_OPTIONS: [&str; 7] =
+    ["id", "listen", "ready_listen", "peers", "credentials_file", "replace_lost", "replaces"];
 
 /// What the machine says.
 #[derive(Clone, Debug, Serialize, Deserialize)]

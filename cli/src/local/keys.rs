@@ -1,9 +1,11 @@
 //! Keys of users: generated for those who name none, and checked where somebody does. And the cluster's master key.
 
-use crate::config::{Credentials, are_in_environment, gateway_keys, master_keys};
-use crate::files::{OfPath, write_private_text};
+use crate::config::{
+    Credentials, GatewayKeys, are_in_environment, gateway_keys, master_keys, read_cluster_section,
+};
+use crate::files::{OfPath, folder_of, write_private_text};
 use crate::log::say;
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use rand::RngExt;
 use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
@@ -29,8 +31,9 @@ fn random_text(alphabet: &[u8], length: usize) -> String {
 /// cluster's own, which is made when there is none. `None`: the gateways find them in their environment.
 pub fn master_key_file(root: &Path, named: Option<&Path>) -> Result<Option<PathBuf>> {
     let own = root.join("master.key");
-    let last = gateway_keys(&root.join("gateway-1/config.toml")).ok().and_then(|keys| keys.master_key_file);
-    let elsewhere = named.map(Path::to_owned).or_else(|| last.clone().filter(|last| *last != own));
+    let last = last_gateway_keys(root).ok().and_then(|keys| keys.master_key_file);
+    let elsewhere =
+        named.map(|named| in_root(root, named)).or_else(|| last.clone().filter(|last| *last != own));
     let file = match elsewhere {
         Some(file) => file,
         None if own.try_exists().of(&own)? => own,
@@ -47,7 +50,35 @@ pub fn master_key_file(root: &Path, named: Option<&Path>) -> Result<Option<PathB
         }
     };
     // What 18 processes would stumble over.
-    master_keys(Some(&file)).map(|_| Some(file))
+    let checked = master_keys(Some(&file)).map(|_| Some(file));
+    match named {
+        Some(_) => checked,
+        None => checked.context(
+            "the master key of the last start is not usable (if it has moved, pass --master-key-file)",
+        ),
+    }
+}
+
+/// The key settings of the last start of the cluster in `root`. If the master key was inside the cluster's directory, its path follows that directory
+/// when it is moved or copied.
+pub fn last_gateway_keys(root: &Path) -> Result<GatewayKeys> {
+    let config = root.join("gateway-1/config.toml");
+    let mut keys = gateway_keys(&config)?;
+    // The cluster key is always directly in the directory, so its path says where that was.
+    let old_root =
+        read_cluster_section(&config).ok().and_then(|section| section.key_file.parent().map(Path::to_owned));
+    if let Some((file, old_root)) = keys.master_key_file.as_mut().zip(old_root)
+        && let Ok(relative) = file.strip_prefix(old_root)
+    {
+        *file = root.join(relative);
+    }
+    Ok(keys)
+}
+
+/// Spells a path through the canonical `root` if it leads there by `..` or a symbolic link, so that it can later be recognized as inside.
+fn in_root(root: &Path, file: &Path) -> PathBuf {
+    let folder = folder_of(file).canonicalize().ok().filter(|folder| folder.starts_with(root));
+    folder.zip(file.file_name()).map_or_else(|| file.to_owned(), |(folder, name)| folder.join(name))
 }
 
 /// Writes a new one.
@@ -110,5 +141,34 @@ mod tests {
         fs::write(root.path().join("gateway-1/config.toml"), text).unwrap();
         assert_eq!(find(None).unwrap(), other);
         assert_eq!(find(Some(&own)).unwrap(), own);
+    }
+
+    #[test]
+    fn master_key_follows_a_moved_or_copied_directory() {
+        let folder = tempfile::tempdir().unwrap();
+        let [old, new, outside] = ["old", "new", "outside.key"].map(|name| folder.path().join(name));
+        for root in [&old, &new] {
+            fs::create_dir_all(root.join("gateway-1")).unwrap();
+            make_master_key(&root.join("master.key")).unwrap();
+            make_master_key(&root.join("other.key")).unwrap();
+        }
+        make_master_key(&outside).unwrap();
+        let find_after = |last: &Path| {
+            let key_file = old.join("cluster.key");
+            let text = format!(
+                "master_key_file = {last:?}\n[cluster]\nid = '5f'\nkey_file = {key_file:?}\nmetadata = []\n"
+            );
+            fs::write(new.join("gateway-1/config.toml"), text).unwrap();
+            master_key_file(&new, None).map(Option::unwrap)
+        };
+        assert_eq!(find_after(&old.join("master.key")).unwrap(), new.join("master.key"), "copied");
+        fs::remove_dir_all(&old).unwrap();
+        assert_eq!(find_after(&old.join("master.key")).unwrap(), new.join("master.key"), "moved");
+        assert_eq!(find_after(&old.join("other.key")).unwrap(), new.join("other.key"));
+        assert_eq!(find_after(&outside).unwrap(), outside);
+        assert!(
+            find_after(&folder.path().join("gone/master.key")).is_err(),
+            "another key must not be used instead"
+        );
     }
 }

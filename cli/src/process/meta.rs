@@ -1,9 +1,13 @@
 //! `tenfour meta`: one replica of the metadata service.
 
-use super::{ProcessArguments, allow_descriptors, announce_ready, logging, replicas, shutdown_signal};
+use super::readiness::Readiness;
+use super::{
+    ProcessArguments, allow_descriptors, announce_ready, caught_up, logging, replicas, shutdown_signal,
+};
 use crate::config::{self, Credentials, MetaFile};
 use crate::hosts::to_listen_for_others;
 use crate::joining::hand_out;
+use crate::mounts::require_mounted;
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,7 +16,8 @@ use std::time::Duration;
 use tenfour_metadata::api::User;
 use tenfour_metadata::api::cluster::INDEX_GROUPS_MAX;
 use tenfour_metadata::folder::{create_private, index_groups};
-use tenfour_metadata::{MetadataServer, MetadataServerConfig};
+use tenfour_metadata::restore::is_vacant;
+use tenfour_metadata::{MetadataConfig, MetadataServer, MetadataServerConfig};
 use tenfour_types::HostPort;
 
 /// Descriptors of a group that indexes objects: its store keeps up to 900 files open.
@@ -26,10 +31,27 @@ pub(crate) fn descriptors(file: &MetaFile) -> usize {
 
 /// Runs the replica until it is asked to end, or until its Raft core or store died.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
-    let (path, mut file) = arguments.file::<MetaFile>()?;
+    let (path, file) = arguments.file::<MetaFile>()?;
+    let (readiness, address) = (Readiness::new(), file.ready_listen.clone());
+    tokio::select! {
+        biased;
+        Err(error) = readiness.serve(address.as_ref()) => Err(error),
+        ended = run_replica(arguments, path, file, &readiness) => ended,
+    }
+}
+
+async fn run_replica(
+    arguments: ProcessArguments,
+    path: PathBuf,
+    mut file: MetaFile,
+    readiness: &Readiness,
+) -> Result<()> {
     logging::follow(&arguments, &file)?;
     file.cluster.set_for_process();
     allow_descriptors(descriptors(&file));
+    if is_vacant(&file.folder).unwrap_or(false) {
+        require_mounted(&file.folder)?;
+    }
     if let Err(error) = create_private(&file.folder) {
         let folder = file.folder.display();
         tracing::warn!(%folder, %error, "others may be able to read the folder, and users' secret keys in it");
@@ -41,6 +63,11 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
     config.founding_notes = notes.into();
     config.learned = config::known_replicas(&path, &file.cluster.id);
     config.hand_out = Some(hand_out(path.clone(), file.clone()));
+    let peers = MetadataConfig::new(
+        config.cluster,
+        config.cluster_key.clone(),
+        config.peers.values().cloned().collect(),
+    );
     let mut ending = pin!(shutdown_signal(arguments.end_with_stdin));
     // It may wait for others for as long as they are away.
     let server = tokio::select! {
@@ -48,16 +75,18 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
         server = MetadataServer::start(config) => server.context("the metadata replica cannot start")?,
     };
     announce_ready();
+    let own = file.peers.get(&file.id.to_string()).unwrap_or(&file.listen);
     if let Some(old) = file.replaces {
         file.cluster.add_known_replicas(&path);
-        let own = file.peers.get(&file.id.to_string()).unwrap_or(&file.listen);
         tokio::spawn(replicas::take_place(file.cluster.clone(), own.clone(), old));
     }
     let fatal = tokio::select! {
         asked = ending => { asked?; None }
         reason = server.fatal() => Some(reason),
         never = replicas::note_of(&server, &path, &file.cluster.id) => match never {},
+        never = caught_up::monitor(&peers, own, readiness), if file.ready_listen.is_some() => match never {},
     };
+    readiness.set(Err("stopping".to_owned()));
     server.shutdown().await;
     fatal.map_or(Ok(()), |reason| bail!("the replica must be started again: {reason}"))
 }

@@ -1,5 +1,6 @@
 //! One process of a cluster: a metadata replica, a node or a gateway, from its configuration file to its orderly end.
 
+mod caught_up;
 pub mod codec;
 pub mod console;
 mod counter_socket;
@@ -9,6 +10,7 @@ pub mod gateway;
 mod logging;
 pub mod meta;
 pub mod node;
+mod readiness;
 mod registration;
 mod replicas;
 mod showing;

@@ -2,6 +2,7 @@
 
 use super::departed::{Removed, was_removed};
 use super::duplicate_id::refuse_copied;
+use super::readiness::Readiness;
 use super::registration::Registration;
 use super::targets::{ConfiguredTarget, configured_targets};
 use super::unconfigured_targets::{UnconfiguredTargets, kept};
@@ -12,6 +13,7 @@ use crate::connect::{READY_DEADLINE, connect_within};
 use crate::units::now_ms;
 use anyhow::{Context, Result, bail};
 use std::future::Future;
+use std::path::PathBuf;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +39,22 @@ const OPENING_TOLD_AFTER: Duration = Duration::from_secs(60);
 /// Runs the node until it is asked to end, or has to. One that is taken out stops serving and stays, idle: whoever supervises it has
 /// nothing to start again, and it serves as soon as an operator lets it in.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
-    let (path, mut file) = arguments.file::<NodeFile>()?;
+    let (path, file) = arguments.file::<NodeFile>()?;
+    let (readiness, address) = (Readiness::new(), file.ready_listen.clone());
+    tokio::select! {
+        biased;
+        Err(error) = readiness.serve(address.as_ref()) => Err(error),
+        ended = run_node(arguments, path, file, &readiness) => ended,
+    }
+}
+
+async fn run_node(
+    arguments: ProcessArguments,
+    path: PathBuf,
+    mut file: NodeFile,
+    readiness: &Readiness,
+) -> Result<()> {
+    readiness.set(Err("waiting for the metadata service".to_owned()));
     logging::follow(&arguments, &file)?;
     file.cluster.add_known_replicas(&path);
     file.cluster.set_for_process();
@@ -67,12 +84,13 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
             return Err(Removed(id).into());
         }
         if !is_out(&map, id) {
-            match serve(&file, &metadata, &map, ending.as_mut()).await? {
+            match serve(&file, &metadata, &map, readiness, ending.as_mut()).await? {
                 Ended::Shutdown => return Ok(()),
                 Ended::TakenOut | Ended::DiskCame => continue,
             }
         }
         tracing::error!("{}", taken_out(id));
+        readiness.set(Err(taken_out(id)));
         announce_ready();
         tokio::select! {
             asked = ending.as_mut() => return asked,
@@ -94,8 +112,10 @@ async fn serve(
     file: &NodeFile,
     metadata: &Metadata,
     map: &Arc<ClusterMap>,
+    readiness: &Readiness,
     mut asked: Pin<&mut impl Future<Output = Result<()>>>,
 ) -> Result<Ended> {
+    readiness.set(Err("opening the disks".to_owned()));
     let started = tokio::select! {
         asked = asked.as_mut() => return asked.map(|()| Ended::Shutdown),
         started = start(file, metadata, map) => started?,
@@ -108,12 +128,14 @@ async fn serve(
         scrub: node.scrub(metadata),
     };
     let backups = node.retain_backups(metadata.clone());
+    let topology = node.record_topology(metadata.clone());
     announce_ready();
     let outcome = tokio::select! {
         asked = asked => asked.map(|()| Ended::Shutdown),
-        ended = beat(metadata, file, &mut member, &work) => ended,
+        ended = beat(metadata, file, &mut member, &work, readiness) => ended,
     };
-    drop((work, backups));
+    readiness.set(Err("stopping".to_owned()));
+    drop((work, backups, topology));
     member.node.shutdown().await;
     outcome
 }
@@ -204,6 +226,23 @@ struct BackgroundTasks {
     scrub: Scrub,
 }
 
+/// Whether the node has opened its disks, and fetched the shards that were stored elsewhere while it was away.
+fn check_caught_up(node: &Node, repair: &Repair, map: &ClusterMap, id: NodeId) -> Result<(), String> {
+    if let Some(disk) = node.disks_out().into_iter().find(|disk| disk.is_late) {
+        return Err(format!("disk {}: {}", disk.folder, disk.why));
+    }
+    if map.nodes.get(&id).is_none_or(|node| node.state != NodeState::Up) {
+        return Err("the cluster map does not show this node as up".to_owned());
+    }
+    match node.targets().iter().filter(|target| target.healthy).count() {
+        0 => Err("no disk is in service".to_owned()),
+        healthy if repair.targets_checked() < healthy => {
+            Err(format!("repair is running, {} shards left", repair.progress().shards_left))
+        }
+        _ => Ok(()),
+    }
+}
+
 fn is_out(map: &ClusterMap, id: NodeId) -> bool {
     map.nodes.get(&id).is_some_and(|node| node.state == NodeState::Out)
 }
@@ -285,6 +324,7 @@ async fn beat(
     file: &NodeFile,
     RunningNode { node, targets, registration, patience }: &mut RunningNode<'_>,
     work: &BackgroundTasks,
+    readiness: &Readiness,
 ) -> Result<Ended> {
     let id = NodeId(file.id);
     let mut ticks = interval(Duration::from_millis(NODE_HEARTBEAT_MS).scaled());
@@ -332,6 +372,10 @@ async fn beat(
         }
         node.follow(&map);
         node.follow_level(metadata.level());
+        // A node stays ready during later repairs, which are no reason to hold up work on other nodes.
+        if !readiness.is_ready() && registration.is_in(&map) {
+            readiness.set(check_caught_up(node, &work.repair, &map, id));
+        }
         let (repair, collect) = (work.repair.progress(), work.collector.progress());
         let scrub = work.scrub.progress();
         let heartbeat = Heartbeat {

@@ -6,6 +6,7 @@
 
 use crate::config::{NodeFile, TargetSection};
 use crate::files::size_bytes;
+use crate::mounts::require_mounted;
 use crate::units::ByteSize;
 use anyhow::{Context, Result, bail};
 use std::ffi::OsString;
@@ -50,7 +51,10 @@ impl ConfiguredTarget<'_> {
     pub fn is_to_be_replaced(&self) -> bool {
         let folder = &self.section.folder;
         let is_in_the_way = || self.is_blocked && holds_remains(folder).unwrap_or(true);
-        self.section.replace_lost && matches!(superblock_of(folder), Ok(None)) && !is_in_the_way()
+        self.section.replace_lost
+            && matches!(superblock_of(folder), Ok(None))
+            && !is_in_the_way()
+            && require_mounted(folder).is_ok()
     }
 }
 
@@ -68,8 +72,7 @@ pub async fn configured_targets<'a>(
     for section in &file.targets {
         let target = resolve(file, section, map, metadata).await?;
         if !map.targets.contains_key(&target.id)
-            && !section.replace_lost
-            && let Err(error) = room_for(&section.folder, section.capacity)
+            && let Err(error) = check_new(section)
         {
             tracing::error!(target_id = %target.id, "a new target is not made: {error:#}");
             unmounted = Some(error);
@@ -81,6 +84,14 @@ pub async fn configured_targets<'a>(
         Some(error) if targets.is_empty() => Err(error),
         _ => Ok(targets),
     }
+}
+
+/// Fails if the disk of a target that the cluster does not know yet seems not to be mounted.
+fn check_new(section: &TargetSection) -> Result<()> {
+    if !section.folder.join(SUPERBLOCK).exists() {
+        require_mounted(&section.folder)?;
+    }
+    if section.replace_lost { Ok(()) } else { room_for(&section.folder, section.capacity) }
 }
 
 /// Refuses a capacity that the folder's file system cannot have: a disk that is not mounted leaves its folder on the system's. One that holds
@@ -115,7 +126,8 @@ async fn resolve<'a>(
         Ok(Some(found)) if found.cluster == file.cluster.cluster_id()? && found.node == node => {
             return Ok(target(found.target));
         }
-        Ok(None) if map.targets.contains_key(&configured) => {}
+        // An unmounted disk is waited for, not replaced.
+        Ok(None) if map.targets.contains_key(&configured) && require_mounted(&section.folder).is_ok() => {}
         // What is wrong with it is said when it is opened.
         _ => return Ok(target(configured)),
     }

@@ -1,15 +1,16 @@
 //! The folders of nodes and metadata replicas: whether their disks are mounted, each for itself, with room, and keep what was flushed.
 
+use super::block_device::disk_of;
 use super::finding::Finding;
-use super::mounts::{Mount, disk_of, mount_of, mounts, point_wanted};
 use super::roles::{Configured, Disk, Role};
 use super::root::Root;
 use crate::files::{free_bytes, size_bytes};
+use crate::mounts::{Mount, missing_mount, mount_of, mounts};
 use crate::units::ByteSize;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use tenfour_node::disk::BLOCK_BYTES;
 use tenfour_node::store::SUPERBLOCK;
 
@@ -21,7 +22,7 @@ const REMOTE: [&str; 6] = ["nfs", "nfs4", "cifs", "fuse", "ceph", "9p"];
 
 /// All of that.
 pub fn check(root: &Root, configured: &Configured) -> Vec<Finding> {
-    let mounts = mounts(root);
+    let mounts = mounts(&root.path("/"));
     let mut found = Vec::new();
     // Folders of nodes' disks by the file system that they are on, and what was looked at.
     let mut shared: BTreeMap<&Path, Vec<String>> = BTreeMap::new();
@@ -64,9 +65,8 @@ pub fn check(root: &Root, configured: &Configured) -> Vec<Finding> {
 /// A disk that is not mounted leaves its folder to the system's. What the node looks at when it starts is looked at here too: the capacity.
 fn unmounted(root: &Root, disk: &Disk, mount: &Mount) -> Option<Finding> {
     let shown = disk.folder.display();
-    let is_missing = |point: &PathBuf| *point != mount.point && point.starts_with(&mount.point);
-    if let Some(point) = point_wanted(root, &disk.folder).filter(is_missing) {
-        let text = format!("the disk of {shown} is not mounted at {}, as /etc/fstab has it", point.display());
+    if let Some((point, source)) = missing_mount(&root.path("/"), &disk.folder, mount) {
+        let text = format!("the disk of {shown} is not mounted at {}, as {source} has it", point.display());
         return Some(Finding::stops(ABOUT, text).mend(format!("mount {}", point.display())));
     }
     let size = disk.folder.ancestors().find_map(|above| size_bytes(&root.path(above)).ok())?;

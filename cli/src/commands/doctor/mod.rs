@@ -2,6 +2,7 @@
 //!
 //! Each check reads files below a [`Root`] and gives [`Finding`]s; none changes anything. What cannot be seen is said too.
 
+mod block_device;
 mod dcb;
 mod devices;
 mod disks;
@@ -9,7 +10,6 @@ mod finding;
 mod limits;
 mod link;
 mod lossless;
-mod mounts;
 mod pair;
 mod pci;
 mod ports;

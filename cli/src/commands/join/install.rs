@@ -3,6 +3,7 @@
 use crate::config::{NodeFile, Shared, note_replicas, read_cluster_section};
 use crate::files::{OfPath, folder_of, give_as, replace_private_text};
 use crate::joining::HandedOut;
+use crate::mounts::{is_mount_point, require_mounted};
 use crate::process::room_for;
 use anyhow::{Context, Result, bail};
 use std::fs::{self, DirBuilder};
@@ -47,15 +48,31 @@ pub fn refuse_others(into: &Path, shared: &Shared, given: &HandedOut) -> Result<
     Ok(())
 }
 
-/// Makes the folders of a node's disks, whose file systems have to be there.
+/// Creates the missing directories of a node's disks, after checking all of them.
+///
+/// This usually runs as root, who can write into an unmounted mount point. So a directory is created only directly in a mounted file system or in
+/// `into`. Anywhere else the operator has to create it.
 pub fn make_disk_folders(node: &NodeFile, into: &Path) -> Result<()> {
+    let mut missing = Vec::new();
     for target in &node.targets {
-        let folder = &target.folder;
+        let (folder, parent) = (&target.folder, folder_of(&target.folder));
+        require_mounted(folder)?;
         room_for(folder, target.capacity)?;
-        if !folder.try_exists().of(folder)? {
-            DirBuilder::new().mode(0o700).recursive(true).create(folder).of(folder)?;
-            give_as(folder, into)?;
+        if folder.try_exists().of(folder)? {
+            continue;
         }
+        if parent != into && !is_mount_point(parent) {
+            bail!(
+                "{} does not exist, and no disk is mounted at {}. Mount the disk, or create the directory if it is meant to be on that file system",
+                folder.display(),
+                parent.display()
+            );
+        }
+        missing.push(folder);
+    }
+    for folder in missing {
+        DirBuilder::new().mode(0o700).create(folder).of(folder)?;
+        give_as(folder, into)?;
     }
     Ok(())
 }

@@ -6,9 +6,10 @@
 mod install;
 mod place;
 
-use crate::config::{ClusterSection, Host, NodeFile, Shared, expanded, own_name};
+use crate::config::{ClusterSection, Host, MetaFile, NodeFile, Shared, expanded, own_name};
 use crate::joining::tokens::ROLES;
 use crate::joining::{ATTEMPTS, HandedOut, Request, host, put};
+use crate::mounts::require_mounted;
 use crate::units::ByteSize;
 use anyhow::{Context, Result, bail};
 use place::{Place, Taken, Wishes, place};
@@ -237,6 +238,10 @@ async fn take_place(metadata: &Metadata, base: &str, wishes: &Wishes, into: &Pat
 fn prepare(place: &Place, into: &Path) -> Result<()> {
     let shared = Shared::read(place.text.parse()?)?;
     let own = shared.hosts.iter().find(|host| host.id == place.id).context("the place was not kept")?;
+    if own.roles().any(|role| role == "meta") {
+        let replica: MetaFile = shared.part(own, "meta")?.try_into().context("the metadata replica")?;
+        require_mounted(&replica.folder)?;
+    }
     if !own.roles().any(|role| role == "node") {
         return Ok(());
     }

@@ -31,6 +31,7 @@ use crate::local::fabric::FabricArguments;
 use crate::local::keys;
 use crate::local::lost_metadata::full_nodes;
 use crate::local::rdma_endpoints::{RdmaEndpoints, rdma_endpoints};
+use crate::mounts::require_declared_mounts;
 use crate::units::{ByteSize, Period};
 use anyhow::{Context, Result, bail};
 use serde::Serialize;
@@ -119,6 +120,9 @@ impl Layout {
             || options.s3.port().checked_add(options.gateways.saturating_sub(1)).is_none()
         {
             bail!("--s3 {}: name a port, with room for {} gateways above it", options.s3, options.gateways);
+        }
+        if !root.join("cluster.toml").exists() {
+            require_declared_mounts(root)?;
         }
         fs::create_dir_all(root).with_context(|| format!("cannot create {}", root.display()))?;
         let root = root.canonicalize().of(root)?;
@@ -245,6 +249,7 @@ impl Layout {
             gateway_out_after_ms: defaults::gateway_out_after(),
             log_archive: defaults::log_archive(),
             credentials_file: Some(self.root.join("credentials")),
+            ready_listen: None,
             log_level: None,
             log_format: None,
         }
@@ -298,6 +303,7 @@ impl Layout {
             scrub_cycle_hours: defaults::scrub_cycle(),
             scrub_bandwidth: defaults::scrub_bandwidth(),
             rebalance_bandwidth: defaults::rebalance_bandwidth(),
+            ready_listen: None,
             log_level: None,
             log_format: None,
         }

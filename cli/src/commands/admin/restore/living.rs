@@ -2,7 +2,7 @@
 
 use crate::config::ClusterSection;
 use anyhow::{Result, bail};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tenfour_metadata::restore::{Survivor, answering};
 use tenfour_metadata::{GroupStatus, MetadataConfig, MetadataStatus, ReplicaStatus};
 use tenfour_types::HostPort;
@@ -23,8 +23,8 @@ pub(super) async fn others(
     own: Option<&HostPort>,
     from: Origin,
 ) -> Result<Vec<ReplicaStatus>> {
-    let seen = section.metadata.iter().filter(|at| !peers.values().any(|peer| peer == *at));
-    let places: Vec<HostPort> = peers.values().chain(seen).cloned().collect();
+    let places: BTreeSet<&HostPort> = peers.values().chain(&section.metadata).collect();
+    let places: Vec<HostPort> = places.into_iter().cloned().collect();
     let config = MetadataConfig::new(section.cluster_id()?, section.cluster_key()?, places);
     match answering(&config).await {
         Some(status) => checked(status, own, from),

@@ -41,7 +41,7 @@ pub struct RestoreArguments {
     /// Which host of a file for all hosts this is; the one that is called like this machine by default.
     #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
     host: Option<String>,
-    /// With --config: where the nodes listen that have the backup on their disks [default: all nodes of a file for all hosts].
+    /// With --config: addresses of one or more nodes; the others are discovered from them [default: the nodes in a file for all hosts].
     #[arg(long, value_name = "ADDRESS:PORT,…", value_delimiter = ',', requires = "config")]
     nodes: Vec<String>,
     /// With --config: instead of nodes that run, folders of targets that this machine can reach, of at least 10 of 14 nodes.

@@ -2,19 +2,23 @@
 
 use super::living::{self, Origin};
 use super::{Restoration, RestoreArguments, Shards};
-use crate::config::{self, MetaFile, NodeFile, Shared, gateway_keys, read_table};
+use crate::config::{self, ClusterSection, MetaFile, NodeFile, Shared, read_table};
 use crate::connect::cluster_section_of;
+use crate::local::keys::last_gateway_keys;
 use crate::local::lost_metadata::refuse_whole_majority;
 use crate::local::stopped::StoppedCluster;
+use crate::mounts::{require_declared_mounts, require_mounted};
 use anyhow::{Context, Result, bail};
 use rustix::process::geteuid;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use tenfour_metadata::restore::ReplicaPlace;
-use tenfour_node::offline_recovery::NodePlace;
-use tenfour_rdma::{Endpoint, Fabric, Provider};
+use tenfour_node::offline_recovery::{NodePlace, discover};
+use tenfour_node::store::topology_of;
+use tenfour_rdma::{Endpoint, Fabric};
 use tenfour_types::HostPort;
+use tenfour_types::shard_service::Topology;
 
 /// A cluster of `tenfour up`.
 pub(super) fn of_this_machine(arguments: &RestoreArguments) -> Result<Restoration> {
@@ -36,11 +40,7 @@ pub(super) fn of_this_machine(arguments: &RestoreArguments) -> Result<Restoratio
         others: BTreeMap::new(),
         shards: if arguments.skip_disks { Shards::Nowhere } else { Shards::Folders(stopped.targets()) },
         report: root.join("restored-metadata.txt"),
-        masters: Some(
-            gateway_keys(&root.join("gateway-1/config.toml"))
-                .and_then(|keys| keys.masters())
-                .unwrap_or_default(),
-        ),
+        masters: Some(last_gateway_keys(root).and_then(|keys| keys.masters()).unwrap_or_default()),
         next: format!("start the cluster: tenfour up --data {}", root.display()),
         lock: Some(stopped),
     })
@@ -55,14 +55,19 @@ pub(super) async fn of_machines(arguments: &RestoreArguments, path: &Path) -> Re
         let id: u64 = id.parse().with_context(|| format!("peers: {id:?} is not a replica's number"))?;
         Ok((id, address.clone()))
     };
-    let peers = file.peers.iter().map(number).collect::<Result<BTreeMap<u64, HostPort>>>()?;
-    let shards = if arguments.skip_disks {
-        Shards::Nowhere
-    } else if arguments.targets.is_empty() {
-        Shards::Nodes(nodes(arguments, path)?)
-    } else {
-        Shards::Folders(arguments.targets.clone())
-    };
+    let configured = file.peers.iter().map(number).collect::<Result<BTreeMap<u64, HostPort>>>()?;
+    let own = configured.get(&file.id).cloned().unwrap_or_else(|| file.listen.clone());
+    let (shards, topology) = find_disks(arguments, path, &file.cluster).await?;
+    // Replicas that still run are looked for at every address that they ever had.
+    file.cluster.metadata.extend(configured.values().cloned());
+    if topology.is_none() && !arguments.skip_disks {
+        eprintln!(
+            "  no node knows the cluster's addresses: relying on {}, which may be out of date",
+            path.display()
+        );
+    }
+    // Nodes report no replicas as long as these are the initial ones, which every file names.
+    let peers = topology.map(current_replicas).filter(|found| !found.is_empty()).unwrap_or(configured);
     let mut job = Restoration {
         section: file.cluster,
         replicas: BTreeMap::new(),
@@ -77,13 +82,16 @@ pub(super) async fn of_machines(arguments: &RestoreArguments, path: &Path) -> Re
         return Ok(job);
     }
     if let Some(into) = &arguments.into {
+        require_declared_mounts(into)?;
         std::fs::create_dir_all(into).with_context(|| format!("cannot create {}", into.display()))?;
+        let hosts = listed(&peers);
         let place =
             |(id, address)| (id, ReplicaPlace { address, folder: into.join(format!("replica-{id}")) });
         job.replicas = peers.into_iter().map(place).collect();
         job.report = into.join("restored-metadata.txt");
         job.next = format!(
-            "take {}/replica-N to the machine of replica N, as the `folder` of its configuration, and start all replicas",
+            "take {}/replica-N to the machine of replica N ({hosts}), as the `folder` of its configuration, and start all replicas. Set \
+             `replace_lost = true` where the configuration has another number than N",
             into.display()
         );
         return Ok(job);
@@ -93,17 +101,55 @@ pub(super) async fn of_machines(arguments: &RestoreArguments, path: &Path) -> Re
             "--into DIR is missing: where to put the folders of the replicas, to be taken to their machines"
         );
     }
-    let own = peers.get(&file.id).cloned().unwrap_or_else(|| file.listen.clone());
     refuse_another_user(&file.folder)?;
+    require_mounted(&file.folder)?;
     let from = if arguments.from_replica.is_some() { Origin::Replica } else { Origin::Backup };
     living::others(&job.section, &peers, Some(&own), from).await?;
     job.report = file.folder.with_file_name("restored-metadata.txt");
-    job.others = peers.into_iter().filter(|(id, _)| *id != file.id).collect();
+    job.others = peers.into_iter().filter(|(id, address)| *id != file.id && *address != own).collect();
+    if arguments.from_replica.is_none() && !job.others.is_empty() {
+        println!("the other metadata replicas: {}", listed(&job.others));
+    }
     job.replicas = BTreeMap::from([(file.id, ReplicaPlace { address: own, folder: file.folder })]);
     job.next = "start this replica (`systemctl start tenfour@meta`), then the others with empty folders and `replace_lost = true` among the options of \
                 `meta`: they join it by themselves. Until then it is the only one that has the metadata"
         .to_owned();
     Ok(job)
+}
+
+/// The disks to read, and the newest topology that they hold. The configuration file only provides the first nodes to ask: hosts may have joined or
+/// been replaced since it was written.
+async fn find_disks(
+    arguments: &RestoreArguments,
+    path: &Path,
+    section: &ClusterSection,
+) -> Result<(Shards, Option<Topology>)> {
+    if !arguments.targets.is_empty() {
+        let stored =
+            arguments.targets.iter().filter_map(|folder| topology_of(folder, section.cluster_id().ok()?));
+        let topology = stored.max_by_key(|topology| topology.changed_ms);
+        let shards =
+            if arguments.skip_disks { Shards::Nowhere } else { Shards::Folders(arguments.targets.clone()) };
+        return Ok((shards, topology));
+    }
+    let seeds = match nodes(arguments, path) {
+        Err(_) if arguments.skip_disks => Vec::new(),
+        seeds => seeds?,
+    };
+    let (cluster, key) = (section.cluster_id()?, section.cluster_key()?);
+    let found = discover(cluster, &key, seeds).await.context("cannot connect to the nodes")?;
+    Ok((if arguments.skip_disks { Shards::Nowhere } else { Shards::Nodes(found.nodes) }, found.topology))
+}
+
+/// One replica per address: while a replica replaces its lost store, both its old and its new, higher id are members.
+fn current_replicas(topology: Topology) -> BTreeMap<u64, HostPort> {
+    let by_address: BTreeMap<HostPort, u64> =
+        topology.replicas.into_iter().map(|(id, address)| (address, id)).collect();
+    by_address.into_iter().map(|(address, id)| (id, address)).collect()
+}
+
+fn listed(replicas: &BTreeMap<u64, HostPort>) -> String {
+    replicas.iter().map(|(id, address)| format!("{id} at {address}")).collect::<Vec<_>>().join(", ")
 }
 
 /// All that is restored will belong to who runs this.
@@ -121,19 +167,19 @@ fn refuse_another_user(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Where the nodes are that have the backups: as told, or all in a file for all hosts.
+/// The nodes that discovery starts from: those of `--nodes`, or all in a file for all hosts.
 fn nodes(arguments: &RestoreArguments, path: &Path) -> Result<Vec<NodePlace>> {
     if !arguments.nodes.is_empty() {
         let place = |name: &String| {
             let endpoints = endpoints(std::slice::from_ref(name))?;
-            Ok(NodePlace { name: name.clone(), endpoints })
+            Ok(NodePlace::new(name.clone(), endpoints))
         };
         return arguments.nodes.iter().map(place).collect();
     }
     let table = read_table(path)?;
     if !Shared::is_one(&table) {
         bail!(
-            "{} names no nodes: say where those listen that have the backups on their disks, with --nodes ADDRESS:PORT,…; or, while no node runs, \
+            "{} names no nodes: give the address of at least one node with --nodes ADDRESS:PORT,…; or, while no node runs, \
              which folders their disks are, with --targets DIR,…",
             path.display()
         );
@@ -149,17 +195,11 @@ fn nodes(arguments: &RestoreArguments, path: &Path) -> Result<Vec<NodePlace>> {
         });
         // One that cannot be reached from here is told of like one that does not answer.
         let endpoints = endpoints(&listen.collect::<Vec<_>>()).unwrap_or_default();
-        places.push(NodePlace { name: host.name.clone(), endpoints });
+        places.push(NodePlace::new(host.name.clone(), endpoints));
     }
     Ok(places)
 }
 
-/// The ways to a node that listens at these places. A socket counts where there is nothing else: it is one of the node's own host.
 fn endpoints(places: &[String]) -> Result<Vec<Endpoint>> {
-    let all = Fabric::Auto.endpoints(places)?.into_iter().map(|at| at.endpoint);
-    let (sockets, mut network): (Vec<_>, Vec<_>) =
-        all.partition(|endpoint| endpoint.provider() == Provider::Shm);
-    // TCP asks the least of both ends.
-    network.sort_by_key(|endpoint| endpoint.provider() != Provider::Tcp);
-    Ok(if network.is_empty() { sockets } else { network })
+    Ok(Fabric::Auto.endpoints(places)?.into_iter().map(|at| at.endpoint).collect())
 }

@@ -1,0 +1,70 @@
+//! A minimal HTTP server for one unauthenticated, read-only page: metrics or readiness.
+
+use futures::{StreamExt as _, stream};
+use http_body_util::Full;
+use hyper::body::{Bytes, Incoming};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use std::convert::Infallible;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{sleep, timeout};
+
+/// A connection carries one request and lasts at most this long, so that no client can keep others out.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
+const CONNECTIONS_MAX: usize = 32;
+/// Pause after a failed `accept(2)`.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+pub(crate) type Reply = Response<Full<Bytes>>;
+
+/// Serves `page` at `path` until dropped. Other requests get 404 with the text `not_found`.
+pub(crate) async fn serve(
+    listener: &TcpListener,
+    path: &str,
+    not_found: &'static str,
+    page: impl AsyncFn() -> Reply,
+) {
+    let page = &page;
+    let clients = stream::unfold((), |()| async { Some((accept(listener).await, ())) });
+    clients
+        .for_each_concurrent(CONNECTIONS_MAX, |client| serve_connection(client, path, not_found, page))
+        .await;
+}
+
+pub(crate) fn text_reply(status: StatusCode, text: impl Into<Bytes>) -> Reply {
+    let mut response = Response::new(Full::new(text.into()));
+    *response.status_mut() = status;
+    response
+}
+
+async fn accept(listener: &TcpListener) -> TcpStream {
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => return stream,
+            Err(_) => sleep(ACCEPT_PAUSE).await,
+        }
+    }
+}
+
+async fn serve_connection(
+    client: TcpStream,
+    path: &str,
+    not_found: &'static str,
+    page: &impl AsyncFn() -> Reply,
+) {
+    let service = service_fn(async |request: Request<Incoming>| {
+        let is_known =
+            request.uri().path() == path && matches!(*request.method(), Method::GET | Method::HEAD);
+        Ok::<_, Infallible>(if is_known {
+            page().await
+        } else {
+            text_reply(StatusCode::NOT_FOUND, not_found)
+        })
+    });
+    let connection = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(client), service);
+    // An error here only means that the client went away.
+    drop(timeout(CONNECTION_TIMEOUT, connection).await);
+}

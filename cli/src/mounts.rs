@@ -1,0 +1,235 @@
+//! Mounted file systems, and the checks that keep new data out of mount points whose disks are not mounted.
+//!
+//! An unmounted mount point is an ordinary empty directory, so the checks go by what the host declares (`/etc/fstab`, systemd mount units) and by the
+//! convention that disks are mounted below `/mnt` or `/media`. The `root` parameters are `/`, except in tests.
+
+use anyhow::{Result, bail};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// Directories that conventionally contain only mount points.
+const MOUNT_PARENTS: [&str; 2] = ["/mnt", "/media"];
+const UNITS: &str = "etc/systemd/system";
+
+/// A mounted file system.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Mount {
+    /// Major and minor number of its device, such as `8:1`.
+    pub device: String,
+    /// Where it is mounted.
+    pub point: PathBuf,
+    /// Its kind, such as `ext4`.
+    pub kind: String,
+    /// All its options.
+    pub options: Vec<String>,
+}
+
+/// All of them, of `/proc/self/mountinfo` (proc_pid_mountinfo(5)).
+pub fn mounts(root: &Path) -> Vec<Mount> {
+    let text = text_of(&root.join("proc/self/mountinfo"));
+    let mount = |line: &str| {
+        let (before, after) = line.split_once(" - ")?;
+        let before: Vec<&str> = before.split(' ').collect();
+        let mut after = after.split(' ');
+        let kind = after.next()?.to_owned();
+        let options = [*before.get(5)?, after.nth(1).unwrap_or_default()].join(",");
+        let point = unescaped(before.get(4)?);
+        Some(Mount {
+            device: (*before.get(2)?).to_owned(),
+            point: point.into(),
+            kind,
+            options: options.split(',').map(str::to_owned).collect(),
+        })
+    };
+    text.lines().filter_map(mount).collect()
+}
+
+/// White space in names is written as `\040` and the like.
+fn unescaped(text: &str) -> String {
+    [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")]
+        .iter()
+        .fold(text.to_owned(), |text, (written, meant)| text.replace(written, meant))
+}
+
+/// The file system that holds a folder.
+pub fn mount_of<'a>(mounts: &'a [Mount], folder: &Path) -> Option<&'a Mount> {
+    // Of several at the same point, the last one covers the others.
+    mounts
+        .iter()
+        .filter(|mount| folder.starts_with(&mount.point))
+        .max_by_key(|mount| mount.point.components().count())
+}
+
+/// The mount point above `folder` that the host declares but has not mounted, and the file that declares it. `mount` holds the folder now.
+pub fn missing_mount(root: &Path, folder: &Path, mount: &Mount) -> Option<(PathBuf, String)> {
+    let fstab = text_of(&root.join("etc/fstab"));
+    let entries = fstab.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let in_fstab = entries
+        .filter_map(|line| Some((unescaped(line.split_whitespace().nth(1)?), "/etc/fstab".to_owned())));
+    let in_units = fs::read_dir(root.join(UNITS)).into_iter().flatten().flatten().filter_map(|unit| {
+        let name = unit.file_name().into_string().ok().filter(|name| name.ends_with(".mount"))?;
+        let text = text_of(&unit.path());
+        let point = text
+            .lines()
+            .find_map(|line| line.trim().strip_prefix("Where")?.trim_start().strip_prefix('='))?;
+        Some((point.trim().to_owned(), format!("/{UNITS}/{name}")))
+    });
+    let absolute = in_fstab.chain(in_units).filter(|(point, _)| point.starts_with('/'));
+    let mut declared = absolute.map(|(point, source)| (resolve(root, Path::new(&point)), source));
+    declared.find(|(point, _)| {
+        folder.starts_with(point) && *point != mount.point && point.starts_with(&mount.point)
+    })
+}
+
+/// Fails if the host declares a mount point above `folder` that is not mounted.
+pub fn require_declared_mounts(folder: &Path) -> Result<()> {
+    Location::of(Path::new("/"), folder).map_or(Ok(()), |location| location.check_declared())
+}
+
+/// Fails if a new disk or metadata store in `folder` would be written into an unmounted mount point.
+pub fn require_mounted(folder: &Path) -> Result<()> {
+    Location::of(Path::new("/"), folder).map_or(Ok(()), |location| location.check_mounted())
+}
+
+/// Whether a file system other than the root file system is mounted exactly at `folder`.
+pub fn is_mount_point(folder: &Path) -> bool {
+    Location::of(Path::new("/"), folder).is_some_and(|at| at.mount.point == at.folder && !at.is_on_root())
+}
+
+/// A directory, which need not exist, and the file system that it is on.
+struct Location<'a> {
+    root: &'a Path,
+    /// Absolute, without symbolic links.
+    folder: PathBuf,
+    mount: Mount,
+}
+
+impl<'a> Location<'a> {
+    /// `None` if the mounts cannot be listed, as without `/proc`.
+    fn of(root: &'a Path, folder: &Path) -> Option<Self> {
+        // This comes first because it triggers automounts.
+        let folder = resolve(root, &std::path::absolute(folder).ok()?);
+        let mount = mount_of(&mounts(root), &folder)?.clone();
+        Some(Self { root, folder, mount })
+    }
+
+    fn is_on_root(&self) -> bool {
+        self.mount.point.parent().is_none()
+    }
+
+    fn check_declared(&self) -> Result<()> {
+        let Some((point, source)) = missing_mount(self.root, &self.folder, &self.mount) else {
+            return Ok(());
+        };
+        bail!(
+            "the disk of {} is not mounted: {source} has a mount point at {1}. Run `mount {1}`, or remove that entry",
+            self.folder.display(),
+            point.display()
+        )
+    }
+
+    fn check_mounted(&self) -> Result<()> {
+        self.check_declared()?;
+        if self.is_on_root() && self.looks_like_mount_point() {
+            bail!(
+                "the disk of {0} is not mounted: the directory would be on the root file system. Mount the disk. To use the root file system on \
+                 purpose, first create the directory, at least two levels below /mnt or /media",
+                self.folder.display()
+            );
+        }
+        Ok(())
+    }
+
+    /// Whether the path leads through a missing or empty directory below `/mnt` or `/media`. An existing directory at least two levels below them was
+    /// created on purpose, and does not count.
+    fn looks_like_mount_point(&self) -> bool {
+        let Some(below) = MOUNT_PARENTS.iter().find_map(|parent| self.folder.strip_prefix(parent).ok())
+        else {
+            return false;
+        };
+        let depth = below.components().count();
+        let mut candidates = self.folder.ancestors().take(depth).enumerate();
+        match candidates.find(|(_, path)| under(self.root, path).exists()) {
+            None => depth > 0,
+            Some((0, _)) if depth > 1 => false,
+            Some((_, path)) => {
+                fs::read_dir(under(self.root, path)).is_ok_and(|mut entries| entries.next().is_none())
+            }
+        }
+    }
+}
+
+fn under(root: &Path, path: &Path) -> PathBuf {
+    root.join(path.strip_prefix("/").unwrap_or(path))
+}
+
+/// An absolute path with the symbolic links in its existing part resolved.
+fn resolve(root: &Path, path: &Path) -> PathBuf {
+    let resolved = path.ancestors().find_map(|above| {
+        let real = under(root, above).canonicalize().ok()?;
+        let real = Path::new("/").join(real.strip_prefix(root).ok()?);
+        Some(real.components().chain(path.strip_prefix(above).ok()?.components()).collect::<PathBuf>())
+    });
+    resolved.unwrap_or_else(|| path.to_owned())
+}
+
+fn text_of(file: &Path) -> String {
+    String::from_utf8_lossy(&fs::read(file).unwrap_or_default()).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MOUNTINFO: &str = "28 1 254:0 / / rw,relatime - ext4 /dev/vda rw\n\
+                             30 28 8:1 / /mnt/disk\\0401 rw,noatime shared:1 - xfs /dev/sda1 rw,nobarrier\n\
+                             31 28 8:17 / /srv rw - xfs /dev/sdb1 rw\n";
+    const FSTAB: &str = "# LABEL=old /data/old ext4\nLABEL=root / ext4\nLABEL=swap none swap\nLABEL=srv /srv xfs\n\
+                         LABEL=one /mnt/disk\\0401 xfs\nLABEL=two /srv/disk-2/ ext4 nofail 0 2\n";
+
+    fn host() -> tempfile::TempDir {
+        let root = tempfile::tempdir().unwrap();
+        for folder in
+            ["proc/self", UNITS, "mnt/disk 1", "mnt/disk-3", "mnt/disks/4", "mnt/trial/tenfour", "srv/disk-2"]
+        {
+            fs::create_dir_all(root.path().join(folder)).unwrap();
+        }
+        let unit = "[Mount]\nWhat=/dev/sdc1\nWhere=/data/ssd\n";
+        for (file, text) in [
+            ("proc/self/mountinfo", MOUNTINFO),
+            ("etc/fstab", FSTAB),
+            ("etc/systemd/system/data-ssd.mount", unit),
+        ] {
+            fs::write(root.path().join(file), text).unwrap();
+        }
+        std::os::unix::fs::symlink("srv/disk-2", root.path().join("link")).unwrap();
+        root
+    }
+
+    #[test]
+    fn directory_is_on_the_nearest_file_system() {
+        let mounts = mounts(host().path());
+        let of = |folder: &str| mount_of(&mounts, Path::new(folder)).unwrap().device.as_str();
+        assert_eq!((of("/mnt/disk 1/tenfour"), of("/mnt/disk 10/tenfour")), ("8:1", "254:0"));
+        assert_eq!(mounts[1].options, ["rw", "noatime", "rw", "nobarrier"]);
+    }
+
+    #[test]
+    fn unmounted_mount_points_are_rejected() {
+        let host = host();
+        let root = host.path().canonicalize().unwrap();
+        let accepts = |folder: &str| Location::of(&root, Path::new(folder)).unwrap().check_mounted().is_ok();
+        let declared = ["/srv/disk-2", "/srv/disk-2/tenfour", "/link/tenfour", "/data/ssd/meta"];
+        let conventional =
+            ["/mnt/disk-3", "/mnt/disk-3/tenfour", "/mnt/disks/4/tenfour", "/mnt/disk-9/tenfour", "/media/a"];
+        for folder in declared.into_iter().chain(conventional) {
+            assert!(!accepts(folder), "{folder}");
+        }
+        let mounted = ["/mnt/disk 1", "/mnt/disk 1/tenfour", "/srv/disk-20/tenfour"];
+        let on_purpose =
+            ["/mnt/trial/tenfour", "/mnt/trial/other", "/var/lib/tenfour/meta", "/data/old/tenfour"];
+        for folder in mounted.into_iter().chain(on_purpose) {
+            assert!(accepts(folder), "{folder}");
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Decides whether a metadata replica has caught up with the leaders of its groups.
+
+use super::readiness::Readiness;
+use std::convert::Infallible;
+use std::time::Duration;
+use tenfour_metadata::restore::answering;
+use tenfour_metadata::{GroupStatus, MetadataConfig, MetadataStatus};
+use tenfour_types::{HostPort, MetaGroupId, Scaled};
+use tokio::time::sleep;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Keeps `readiness` up to date for the replica at `own`. It is found by address, since its id changes when it replaces a lost store.
+pub(super) async fn monitor(config: &MetadataConfig, own: &HostPort, readiness: &Readiness) -> Infallible {
+    let mut previous = None;
+    loop {
+        let status = answering(config).await;
+        readiness.set(match &status {
+            Some(status) => check(status, previous.as_ref().unwrap_or(status), own),
+            None => Err("no metadata replica responds".to_owned()),
+        });
+        previous = status;
+        sleep(POLL_INTERVAL.scaled()).await;
+    }
+}
+
+/// Under load a follower is always a few entries behind, so it only has to have applied what its leader had at the `previous` poll.
+fn check(status: &MetadataStatus, previous: &MetadataStatus, own: &HostPort) -> Result<(), String> {
+    let found = status.replicas.iter().find(|(address, _)| address == own);
+    let (_, replica) = found.ok_or_else(|| format!("this replica does not respond at {own}"))?;
+    let id = replica.replica;
+    let responds = |voter: &u64| status.replicas.iter().any(|(_, other)| other.replica == *voter);
+    for leader_view in status.groups() {
+        let GroupStatus { group, voters, learners, .. } = leader_view;
+        let is_member = voters.contains(&id) || learners.contains(&id);
+        // Groups may live on other replicas. But a silent voter may be the lost store that this replica is about to replace.
+        if !voters.contains(&id) && (!voters.iter().all(responds) || (!is_member && *group == MetaGroupId(0)))
+        {
+            return Err(format!("this replica does not vote in metadata group {} yet", group.0));
+        }
+        if !is_member {
+            continue;
+        }
+        let leader =
+            status.leader(*group).ok_or_else(|| format!("metadata group {} has no leader", group.0))?;
+        let own_view = replica.groups.iter().find(|view| view.group == *group && view.leader == Some(leader));
+        let own_view =
+            own_view.ok_or_else(|| format!("not following the leader of metadata group {}", group.0))?;
+        let earlier = previous.leader(*group).and_then(|_| previous.group(*group)).unwrap_or(leader_view);
+        if own_view.applied_index < earlier.applied_index.min(leader_view.applied_index) {
+            let behind = leader_view.applied_index - own_view.applied_index;
+            return Err(format!("{behind} entries behind in metadata group {}", group.0));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tenfour_metadata::ReplicaStatus;
+
+    fn address(id: u64) -> HostPort {
+        ([127, 0, 0, 1], id as u16).into()
+    }
+
+    /// Replicas with their applied index. Replica 1 leads both groups; `index_voters` vote in group 1.
+    fn status(applied: &[(u64, u64)], index_voters: &[u64]) -> MetadataStatus {
+        let replica = |&(id, applied_index): &(u64, u64)| {
+            let view = |group, voters: &[u64]| GroupStatus {
+                group: MetaGroupId(group),
+                leader: Some(1),
+                term: 1,
+                voters: voters.to_vec(),
+                learners: Vec::new(),
+                last_log_index: applied_index,
+                applied_index,
+                purged_index: 0,
+            };
+            (
+                address(id),
+                ReplicaStatus { replica: id, groups: vec![view(0, &[1, 2, 3]), view(1, index_voters)] },
+            )
+        };
+        MetadataStatus { replicas: applied.iter().map(replica).collect(), silent: Vec::new() }
+    }
+
+    #[test]
+    fn follower_is_ready_once_it_has_what_the_leader_had_a_poll_ago() {
+        let previous = status(&[(1, 100), (2, 10)], &[1, 2, 3]);
+        let is_ready =
+            |applied| check(&status(&[(1, 150), (2, applied)], &[1, 2, 3]), &previous, &address(2)).is_ok();
+        assert_eq!([10, 99, 100, 150].map(is_ready), [false, false, true, true]);
+    }
+
+    #[test]
+    fn replica_without_a_leader_or_a_vote_is_not_ready() {
+        let is_ready = |status: MetadataStatus, id| check(&status, &status, &address(id)).is_ok();
+        let all = [(1, 9), (2, 9), (3, 9), (4, 9)];
+        assert!(!is_ready(status(&all[1..3], &[1, 2, 3]), 2), "the leader is gone");
+        assert!(!is_ready(status(&all, &[1, 2, 3]), 4), "not a member");
+        assert!(!is_ready(status(&all[..3], &[1, 2, 7]), 3), "still replacing replica 7");
+        assert!(is_ready(status(&all, &[1, 2, 4]), 3), "group 1 lives elsewhere");
+    }
+}
