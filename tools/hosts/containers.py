@@ -21,8 +21,8 @@ RESTART_AFTER_S = 0.5
 class Container:
     """Started again when it ends, unless it may."""
 
-    def __init__(self, start: Callable[[], Process], once: bool) -> None:
-        self.start, self.once = start, once
+    def __init__(self, start: Callable[[], Process], once: bool, restarts: bool = True) -> None:
+        self.start, self.once, self.restarts = start, once, restarts
         self.process: Process | None = None
         self.ended_at = 0.0
         self.asked_at = 0.0
@@ -34,11 +34,17 @@ class Container:
             return not self.once
         if status == 0 and self.once:
             return True
+        if self.has_failed():
+            return False
         if self.process and not self.ended_at:
             self.ended_at = time.monotonic()
         if time.monotonic() - self.ended_at >= RESTART_AFTER_S:
             self.process, self.ended_at = self.start(), 0.0
         return False
+
+    def has_failed(self) -> bool:
+        """Whether it ended with an error and is not restarted."""
+        return not self.restarts and self.process is not None and bool(self.process.status())
 
     def end(self, grace_s: float) -> None:
         if self.process and not self.asked_at:

@@ -15,6 +15,8 @@ Object = dict[str, Any]
 STORE, ADDRESS, PORT = "http://127.0.0.1:2379", "127.0.0.1", 6443
 TOKEN = "of-the-only-user"
 STARTED_WITHIN_S = 60
+# The API server closes connections that are idle for longer.
+REUSE_WITHIN_S = 30
 CONTROLLERS = (
     "statefulset job disruption endpointslice garbage-collector namespace serviceaccount persistentvolume-binder persistentvolume-protection "
     "persistentvolumeclaim-protection"
@@ -83,9 +85,10 @@ class ControlPlane:
     def ask(self, method: str, path: str, document: Object | None = None, kind: str = "application/json") -> Any:
         """The answer; what is refused is an error."""
         connection = getattr(self.connections, "open", None)
-        if connection is None:
+        if connection is None or time.monotonic() - self.connections.used > REUSE_WITHIN_S:
             connection = http.client.HTTPSConnection(ADDRESS, PORT, timeout=30, context=ssl._create_unverified_context())
             self.connections.open = connection
+        self.connections.used = time.monotonic()
         try:
             headers = {"authorization": f"Bearer {TOKEN}", "content-type": kind}
             connection.request(method, path, json.dumps(document) if document else None, headers)
@@ -105,11 +108,11 @@ class ControlPlane:
     def patch(self, path: str, document: Object) -> None:
         self.ask("PATCH", path, document, "application/merge-patch+json")
 
-    def add_machine(self, name: str, zone: str) -> None:
+    def add_machine(self, name: str, labels: dict[str, str], cores: int = 16, taint: str | None = None) -> None:
         """One more machine that pods can be sent to."""
-        labels = {"kubernetes.io/hostname": name, "topology.kubernetes.io/zone": zone}
-        self.ask("POST", "/api/v1/nodes", {"metadata": {"name": name, "labels": labels}})
-        room = {"cpu": "16", "memory": "64Gi", "pods": "100"}
+        taints = [{"key": taint, "effect": "NoSchedule"}] if taint else []
+        self.ask("POST", "/api/v1/nodes", {"metadata": {"name": name, "labels": {"kubernetes.io/hostname": name, **labels}}, "spec": {"taints": taints}})
+        room = {"cpu": str(cores), "memory": f"{4 * cores}Gi", "pods": "100"}
         self.patch(f"/api/v1/nodes/{name}/status", {"status": {"capacity": room, "allocatable": room, "conditions": [{"type": "Ready", "status": "True"}]}})
 
 

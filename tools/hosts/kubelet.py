@@ -32,14 +32,14 @@ class RunningPod:
         hosts.write_text(of_pod(pod, self.host.address))
         self.files = {"/etc/hosts": hosts, "/etc/resolv.conf": kubelet.network.resolver}
         self.image, self.api, self.logs = kubelet.image, kubelet.api, kubelet.folder / "logs"
-        is_job = self.spec["restartPolicy"] == "OnFailure"
+        is_job = self.spec["restartPolicy"] != "Always"
         self.first = [self.container(container, True) for container in self.spec.get("initContainers", [])]
         self.containers = [self.container(container, is_job) for container in self.spec["containers"]]
         self.told: Object = {}
 
     def container(self, container: Object, once: bool) -> Container:
         log = self.logs / f"{self.name}-{container['name']}.log"
-        return Container(lambda: self.host.start(program(self, container), log), once)
+        return Container(lambda: self.host.start(program(self, container), log), once, self.spec["restartPolicy"] != "Never")
 
     def tend(self) -> Object:
         """Keeps it running; its status."""
@@ -49,6 +49,8 @@ class RunningPod:
         elif all([container.tend() for container in self.containers]):
             phase = "Succeeded" if self.containers[0].once else "Running"
             is_ready = phase == "Running" and all(self.answers(container) for container in self.spec["containers"])
+        if any(container.has_failed() for container in self.containers):
+            phase = "Failed"
         known = self.told.get("conditions", [{}])[0]
         changed = known.get("lastTransitionTime") if known.get("status") == str(is_ready) else datetime.now(timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
         conditions = [{"type": kind, "status": str(is_ready), "lastTransitionTime": changed} for kind in ("Ready", "ContainersReady")]

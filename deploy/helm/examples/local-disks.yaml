@@ -1,10 +1,12 @@
 # Production on fourteen machines with twelve disks each. The storage class `local-disks` has a local persistent volume for every disk, whose file
-# system is mounted on its machine, and `local-ssd` one on an SSD of three machines or more.
+# system is mounted on its machine, and `local-ssd` one on an SSD of three machines or more. The fourteen have the label `storage=disks`, and may have a
+# taint `storage`. `metrics.podMonitor` needs the Prometheus operator.
 spread: DoNotSchedule
 meta:
   volume: {size: 200Gi, storageClass: local-ssd}
   # The folder of a disk that is not mounted looks like an empty volume.
   replaceLost: false
+  tolerations: [{key: storage, operator: Exists}]
 node:
   count: 14
   disks: 12
@@ -17,5 +19,6 @@ gateway:
   replicas: 4
   options: {pool: 1GiB, cache: 4GiB}
   resources: {requests: {cpu: "8", memory: 8Gi}}
+  tolerations: [{key: storage, operator: Exists}]
 metrics:
   podMonitor: true

@@ -21,11 +21,15 @@ cluster:
 # The domain of services' names.
 clusterDomain: cluster.local
 
-# Pods of a kind are spread over machines, and over zones. ScheduleAnyway: as far as possible; DoNotSchedule: a pod that would stand beside another one waits.
+# Whether two pods of a kind may share a machine. ScheduleAnyway: if no other machine fits; DoNotSchedule: never, the pod stays Pending. Use
+# DoNotSchedule in production. Pods are also spread over zones as far as possible, if machines have zone labels.
 spread: ScheduleAnyway
 
-# Upgrades restart pods of a kind one by one, with so long between them: a replica catches up meanwhile, and shards that were stored elsewhere come back.
+# Upgrades restart pods of a kind one by one, each when the previous one has caught up and this much more time has passed. Kubernetes 1.33 ignores the pause.
 pauseSeconds: 15
+
+# `helm upgrade` first checks that a node and a metadata replica can be stopped. Skip that for an upgrade that repairs a degraded cluster.
+skipUpgradeCheck: false
 
 # Replicas of the metadata.
 meta:
@@ -77,6 +81,9 @@ gateway:
     secret: ""
   # Buckets may stand before this name; by default that of the service.
   domain: ""
+  # OpenID Connect issuers that need a CA or a token: {url: URL, thisCluster: true} for this cluster's service accounts, or
+  # {url: URL, caSecret: NAME, tokenSecret: NAME, jwksUrl: URL}, where all but the URL are optional and the secrets have `ca.crt` and `token`.
+  identityProviders: []
   # Options of `tenfour gateway`.
   options: {}
   resources:

@@ -17,7 +17,7 @@ helm.sh/chart: {{ (index . 0).Chart.Name }}-{{ (index . 0).Chart.Version }}
 
 {{- define "tenfour.selector" -}}
 app.kubernetes.io/name: tenfour
-app.kubernetes.io/instance: {{ (index . 0).Release.Name }}
+app.kubernetes.io/instance: {{ (index . 0).Release.Name | quote }}
 app.kubernetes.io/component: {{ index . 1 }}
 {{- end }}
 
@@ -26,9 +26,9 @@ app.kubernetes.io/component: {{ index . 1 }}
 {{ include "tenfour.name" (index . 0) }}-{{ index . 1 }}.{{ (index . 0).Release.Namespace }}.svc.{{ (index . 0).Values.clusterDomain }}
 {{- end }}
 
-{{/* How many nodes may be lost at once. */}}
+{{/* How many of so many nodes may be lost at once. */}}
 {{- define "tenfour.losses" -}}
-{{- $nodes := int .Values.node.count -}}
+{{- $nodes := int . -}}
 {{- if ge $nodes 14 }}4{{ else if eq $nodes 13 }}3{{ else if ge $nodes 7 }}2{{ else if ge $nodes 4 }}1{{ else }}0{{ end -}}
 {{- end }}
 
@@ -76,13 +76,27 @@ nodeSelector: {{ toJson . }}
 {{- with $values.tolerations }}
 tolerations: {{ toJson . }}
 {{- end }}
+{{- end }}
+
+{{/*
+Keeps the pods of a component on different machines and, where machines have zone labels, in different zones. Hosts use anti-affinity, because the
+scheduler applies none of a pod's spread constraints to a machine that lacks the label of one of them.
+*/}}
+{{- define "tenfour.spread" -}}
+{{- $selector := dict "matchLabels" (include "tenfour.selector" . | fromYaml) -}}
+{{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector -}}
+affinity:
+  podAntiAffinity:
+    {{- if eq (index . 0).Values.spread "DoNotSchedule" }}
+    requiredDuringSchedulingIgnoredDuringExecution:
+      - {{ toJson $term }}
+    {{- else }}
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - {weight: 100, podAffinityTerm: {{ toJson $term }}}
+    {{- end }}
 topologySpreadConstraints:
   {{- range $key := list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
-  - topologyKey: {{ $key }}
-    maxSkew: 1
-    whenUnsatisfiable: {{ (index $ 0).Values.spread }}
-    labelSelector:
-      matchLabels: {{- include "tenfour.selector" $ | nindent 8 }}
+  - {topologyKey: {{ $key }}, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway, labelSelector: {{ toJson $selector }}}
   {{- end }}
 {{- end }}
 

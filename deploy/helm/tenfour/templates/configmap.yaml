@@ -26,7 +26,24 @@ data:
     {{- if .Values.gateway.tls.secret }}
     {{- $_ := set $gateway "tls" (dict "certificate" "/run/tls/tls.crt" "key" "/run/tls/tls.key") }}
     {{- end }}
-    {{- include "tenfour.options" (list $gateway .Values.gateway.options) }}
+    {{- $options := deepCopy .Values.gateway.options }}
+    {{- range $index, $given := .Values.gateway.identityProviders }}
+    {{- $provider := dict "url" .url }}
+    {{- if and .thisCluster (or .caSecret .tokenSecret) }}
+    {{- fail (printf "gateway.identityProviders: %s has thisCluster, which excludes caSecret and tokenSecret" .url) }}
+    {{- end }}
+    {{- if or .thisCluster .caSecret }}
+    {{- $_ := set $provider "ca_file" (printf "/run/identity-%d/ca.crt" $index) }}
+    {{- end }}
+    {{- if or .thisCluster .tokenSecret }}
+    {{- $_ := set $provider "token_file" (printf "/run/identity-%d/token" $index) }}
+    {{- end }}
+    {{- if or .thisCluster .jwksUrl }}
+    {{- $_ := set $provider "jwks_url" (.jwksUrl | default "https://kubernetes.default.svc/openid/v1/jwks") }}
+    {{- end }}
+    {{- $_ := set $options "identity_providers" (append ($options.identity_providers | default list) $provider) }}
+    {{- end }}
+    {{- include "tenfour.options" (list $gateway $options) }}
     {{- range $number := untilStep 1 (add1 .Values.meta.replicas | int) 1 }}
 
     [[host]]

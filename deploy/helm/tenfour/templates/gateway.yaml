@@ -39,6 +39,7 @@ spec:
         {{- end }}
     spec:
       {{- include "tenfour.pod" (append $which .Values.gateway) | nindent 6 }}
+      {{- include "tenfour.spread" $which | nindent 6 }}
       containers:
         - name: gateway
           {{- include "tenfour.container" . | nindent 10 }}
@@ -63,6 +64,11 @@ spec:
             {{- if $tls }}
             - {name: tls, mountPath: /run/tls, readOnly: true}
             {{- end }}
+            {{- range $index, $provider := .Values.gateway.identityProviders }}
+            {{- if or .thisCluster .caSecret .tokenSecret }}
+            - {name: identity-{{ $index }}, mountPath: /run/identity-{{ $index }}, readOnly: true}
+            {{- end }}
+            {{- end }}
         {{- if .Values.metrics.enabled }}
         - name: exporter
           {{- include "tenfour.container" . | nindent 10 }}
@@ -85,6 +91,25 @@ spec:
         {{- if $tls }}
         - name: tls
           secret: {secretName: {{ $tls }}, defaultMode: 0440}
+        {{- end }}
+        {{- range $index, $provider := .Values.gateway.identityProviders }}
+        {{- if or .thisCluster .caSecret .tokenSecret }}
+        - name: identity-{{ $index }}
+          projected:
+            defaultMode: 0440
+            sources:
+              {{- if .thisCluster }}
+              - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
+              # By default every service account may read the issuer's keys.
+              - serviceAccountToken: {path: token, expirationSeconds: 3600}
+              {{- end }}
+              {{- with .caSecret }}
+              - secret: {name: {{ quote . }}, items: [{key: ca.crt, path: ca.crt}]}
+              {{- end }}
+              {{- with .tokenSecret }}
+              - secret: {name: {{ quote . }}, items: [{key: token, path: token}]}
+              {{- end }}
+        {{- end }}
         {{- end }}
 ---
 apiVersion: policy/v1

@@ -33,16 +33,23 @@ spec:
         tenfour/options: {{ toJson (list .Values.cluster.options .Values.meta.options .Values.meta.replaceLost) | sha256sum | trunc 16 | quote }}
     spec:
       {{- include "tenfour.pod" (append $which .Values.meta) | nindent 6 }}
+      {{- include "tenfour.spread" $which | nindent 6 }}
       containers:
         - name: meta
           {{- include "tenfour.container" . | nindent 10 }}
           args: [meta]
-          env: {{- include "tenfour.environment" . | nindent 12 }}
+          env:
+            {{- include "tenfour.environment" . | nindent 12 }}
+            # Not in the ConfigMap, which pods of the previous version also read during an upgrade.
+            - {name: TENFOUR__META__READY_LISTEN, value: "0.0.0.0:9102"}
           ports:
             - {name: meta, containerPort: 9101}
+            - {name: ready, containerPort: 9102}
+          # Ready when it has caught up with the leader of each group.
           readinessProbe:
-            tcpSocket: {port: meta}
-            periodSeconds: 5
+            httpGet: {path: /-/ready, port: ready, scheme: HTTP}
+            periodSeconds: 2
+            timeoutSeconds: 2
           resources: {{ toJson .Values.meta.resources }}
           volumeMounts:
             - {name: etc, mountPath: /etc/tenfour, readOnly: true}

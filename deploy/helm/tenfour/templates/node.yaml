@@ -1,6 +1,6 @@
 {{- $name := printf "%s-node" (include "tenfour.name" .) }}
 {{- $which := list . "node" }}
-{{- $losses := include "tenfour.losses" . | int }}
+{{- $losses := include "tenfour.losses" .Values.node.count | int }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -34,12 +34,15 @@ spec:
         tenfour/options: {{ toJson (list .Values.cluster.options .Values.node.options .Values.node.volume.size .Values.node.replaceLost) | sha256sum | trunc 16 | quote }}
     spec:
       {{- include "tenfour.pod" (append $which .Values.node) | nindent 6 }}
+      {{- include "tenfour.spread" $which | nindent 6 }}
       containers:
         - name: node
           {{- include "tenfour.container" . | nindent 10 }}
           args: [node]
           env:
             {{- include "tenfour.environment" . | nindent 12 }}
+            # Not in the ConfigMap, which pods of the previous version also read during an upgrade.
+            - {name: TENFOUR__NODE__READY_LISTEN, value: "0.0.0.0:9202"}
             {{- if .Values.node.zones }}
             - name: ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
@@ -48,10 +51,12 @@ spec:
             {{- end }}
           ports:
             - {name: shards, containerPort: 9201}
-          # A node listens when it serves its disks. To open them may take hours, if an index has to be rebuilt: nothing ends it meanwhile.
+            - {name: ready, containerPort: 9202}
+          # Ready when it serves its disks and has fetched the shards that it missed. That may take hours, so there is no liveness probe.
           readinessProbe:
-            tcpSocket: {port: shards}
-            periodSeconds: 5
+            httpGet: {path: /-/ready, port: ready, scheme: HTTP}
+            periodSeconds: 2
+            timeoutSeconds: 2
           resources: {{ toJson .Values.node.resources }}
           volumeMounts:
             - {name: etc, mountPath: /etc/tenfour, readOnly: true}
