@@ -36,6 +36,7 @@ pub mod sessions;
 mod shared;
 mod single_flight;
 mod stripe;
+pub mod tls_client;
 pub mod trace;
 pub mod transfer;
 pub mod transport;

@@ -40,6 +40,9 @@ pub struct KmsSection {
     /// The file with `access_key` and `secret_key` for it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub credentials_file: Option<PathBuf>,
+    /// The profile in that file; `default`, or the only one, if not set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub profile: Option<String>,
     /// Its keys, as requests name them; `*` for all that are not known otherwise.
     pub keys: Vec<String>,
     /// The one that wraps what names no key.
@@ -68,6 +71,7 @@ impl KmsSection {
                 aws: None,
                 region: None,
                 credentials_file: None,
+                profile: None,
                 ..
             } => {
                 let mount = mount.unwrap_or_else(|| "transit".to_owned());
@@ -77,15 +81,16 @@ impl KmsSection {
                 aws: Some(url),
                 region: Some(region),
                 credentials_file: Some(credentials_file),
+                profile,
                 vault: None,
                 mount: None,
                 namespace: None,
                 token_file: None,
                 ..
-            } => (url, EngineConfig::Aws { region, credentials_file }),
+            } => (url, EngineConfig::Aws { region, credentials_file, profile }),
             _ => bail!(
                 "kms: the service with the keys {:?} has either `vault` and `token_file` (and `mount`, `namespace`), or `aws`, `region` and \
-                 `credentials_file`",
+                 `credentials_file` (and `profile`)",
                 self.keys
             ),
         };

@@ -5,6 +5,7 @@
 mod audit;
 pub(crate) mod defaults;
 mod events;
+mod identity_providers;
 mod kms;
 mod known_replicas;
 mod master_key;
@@ -17,6 +18,7 @@ mod traces;
 
 pub use audit::AuditSection;
 pub use events::{EventsFile, EventsSection};
+pub use identity_providers::{IdentityProviderSection, identity_providers};
 pub use kms::{KmsSection, read_services, services};
 pub use known_replicas::{known_replicas, note_replicas};
 pub use master_key::{GatewayKeys, are_in_environment, gateway_keys, master_keys};

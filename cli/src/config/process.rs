@@ -1,8 +1,8 @@
 //! The files of single processes.
 
 use super::{
-    AuditSection, ClusterSection, EventsSection, KmsSection, ProxiesSection, SignInSection, TracingSection,
-    defaults, is_default,
+    AuditSection, ClusterSection, EventsSection, IdentityProviderSection, KmsSection, ProxiesSection,
+    SignInSection, TracingSection, defaults, is_default,
 };
 use crate::log::LogFormat;
 use crate::units::{ByteSize, Period};
@@ -234,6 +234,9 @@ pub struct GatewayFile {
     /// The names of identity providers' hosts may stand for loopback and link-local addresses.
     #[serde(default, skip_serializing_if = "is_default")]
     pub local_identity_providers: bool,
+    /// Connection settings of identity providers with a private CA or a token.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub identity_providers: Vec<IdentityProviderSection>,
     /// Identity providers that people sign in with at the console; none by default.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sign_in: Vec<SignInSection>,

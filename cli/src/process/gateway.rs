@@ -324,6 +324,7 @@ fn http_config(file: &GatewayFile) -> Result<HttpConfig> {
         connections_max: file.connections_max,
         tls: file.tls.clone(),
         local_identity_providers: file.local_identity_providers,
+        identity_providers: crate::config::identity_providers(&file.identity_providers)?,
         proxies: file.proxies.as_ref().map(ProxiesSection::proxies).transpose()?.unwrap_or_default(),
         tokens: token_config(file)?,
         bucket_logs_every: bucket_logs_every(file.bucket_logs_every)?,

@@ -18,6 +18,7 @@ mod response;
 mod server;
 mod service;
 
+pub use api::sts::oidc::IdentityProviderConfig;
 pub use request::host::{DomainError, domain};
 pub use request::signature::SigV2;
 pub use server::connection::Server;
@@ -61,6 +62,8 @@ pub struct HttpConfig {
     pub proxies: Proxies,
     /// The names of identity providers' hosts may stand for addresses that only this machine reaches; not by default.
     pub local_identity_providers: bool,
+    /// Connection settings of identity providers with a private CA or a token; none by default.
+    pub identity_providers: Vec<IdentityProviderConfig>,
     /// Bodies that go by RDMA; none by default.
     pub tokens: TokenConfig,
     /// Where requests are logged; nowhere by default.
@@ -87,6 +90,7 @@ impl Default for HttpConfig {
             tls: None,
             proxies: Proxies::default(),
             local_identity_providers: false,
+            identity_providers: Vec::new(),
             tokens: TokenConfig::default(),
             audit: AuditLog::default(),
             console: None,

@@ -97,6 +97,9 @@ pub enum KeyError {
     /// It is there and may not be used.
     #[error("the key {0} is disabled")]
     Disabled(String),
+    /// The key service does not allow the gateway to use the key.
+    #[error("the key service denied access to the key: {0}")]
+    Denied(String),
     /// Who has the key does not answer, or not with a key.
     #[error("the key cannot be had now: {0}")]
     Unavailable(String),

@@ -148,6 +148,7 @@ impl From<KeyError> for Refusal {
                 custom("KMS.NotFoundException", 400, format!("Key '{id}' does not exist"))
             }
             KeyError::Disabled(id) => custom("KMS.DisabledException", 400, format!("{id} is disabled.")),
+            KeyError::Denied(_) => refusal("AccessDenied", format!("Access Denied: {error}")),
             KeyError::Unavailable(_) => unavailable(&error.to_string()),
             KeyError::WrongCustomerKey => {
                 let text = "Access Denied: Requests specifying Server Side Encryption with Customer provided keys must provide the \

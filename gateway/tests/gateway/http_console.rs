@@ -237,6 +237,7 @@ async fn people_sign_in_with_an_identity_provider() {
     assert_eq!(proof, "Basic dGVuZm91cjpzM2NyZXQlMkYx");
     assert_eq!(URL_SAFE_NO_PAD.encode(Sha256::digest(&form["code_verifier"])), asked["code_challenge"]);
     assert_eq!(form["code"], "c0de");
+    assert!(!form.contains_key("client_id"), "Basic authentication already names the client");
 
     let another = "other".to_owned();
     provider.nonce.lock().unwrap().clone_from(&another);

@@ -339,6 +339,7 @@ impl Layout {
             sigv2: defaults::sigv2(),
             tls: self.options.tls.clone(),
             local_identity_providers: false,
+            identity_providers: Vec::new(),
             sign_in: Vec::new(),
             proxies: None,
             master_key_file: self.master_key_file.clone(),

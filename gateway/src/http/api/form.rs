@@ -23,24 +23,24 @@ const NAMES_MAX: usize = 10_000;
 pub struct Form {
     /// The body.
     pub bytes: Bytes,
-    /// Its names and values, or those of the query.
+    /// Its names and values, and those of the query.
     pub parameters: Parameters,
     /// Its memory is taken for so long.
     _slot: Option<Arc<Slot>>,
 }
 
-/// Reads it.
+/// Reads the parameters of the query and, for a POST, those of the body. A signature covers both.
 pub async fn read(parts: &Parts, body: Incoming, memory: &MemoryBudget) -> Result<Form, ApiError> {
     let (bytes, slot) = whole(parts, body, memory).await?;
-    let text =
-        if parts.method == Method::GET { parts.uri.query().unwrap_or_default().as_bytes() } else { &bytes };
-    Ok(Form { parameters: parameters(text)?, bytes, _slot: slot })
+    let query = parts.uri.query().unwrap_or_default().as_bytes();
+    let body = if parts.method == Method::GET { &[][..] } else { &bytes[..] };
+    Ok(Form { parameters: parameters(&[query, body])?, bytes, _slot: slot })
 }
 
 /// Reads a call whose body is JSON. Its names and values are those of the query.
 pub async fn read_json(parts: &Parts, body: Incoming, memory: &MemoryBudget) -> Result<Form, ApiError> {
     let (bytes, slot) = whole(parts, body, memory).await?;
-    let parameters = parameters(parts.uri.query().unwrap_or_default().as_bytes())?;
+    let parameters = parameters(&[parts.uri.query().unwrap_or_default().as_bytes()])?;
     Ok(Form { bytes, parameters, _slot: slot })
 }
 
@@ -58,15 +58,15 @@ async fn whole(
     if body.is_end_stream() { Ok((Bytes::new(), None)) } else { received(parts, body, memory).await }
 }
 
-fn parameters(text: &[u8]) -> Result<Parameters, ApiError> {
-    if text.iter().filter(|&&byte| byte == b'&').count() >= NAMES_MAX {
+fn parameters(texts: &[&[u8]]) -> Result<Parameters, ApiError> {
+    if texts.iter().copied().flatten().filter(|&&byte| byte == b'&').count() >= NAMES_MAX {
         return Err(ApiError::new(
             "MalformedQueryString",
             400,
             format!("A call has {NAMES_MAX} names at most."),
         ));
     }
-    let pairs = form_urlencoded::parse(text);
+    let pairs = texts.iter().copied().flat_map(form_urlencoded::parse);
     Ok(pairs.map(|(name, value)| (name.into_owned(), value.into_owned())).collect())
 }
 

@@ -32,6 +32,7 @@ use hyper::{Method, header};
 use s3s::HttpResponse;
 use service::Service;
 use std::sync::Arc;
+use sts::oidc::Issuers;
 use tenfour_access::Session;
 use tokio::sync::Mutex;
 
@@ -44,8 +45,7 @@ pub struct Api<B> {
     users: Users<B>,
     uses: KeyUses<B>,
     memory: MemoryBudget,
-    /// Identity providers may be where only this machine reaches them.
-    allows_local: bool,
+    issuers: Issuers,
     /// Held by who changes users, groups, roles or policies.
     changes: Mutex<()>,
     admin: Admin,
@@ -62,7 +62,7 @@ impl<B: Backend> Api<B> {
             users,
             uses,
             memory,
-            allows_local: config.local_identity_providers,
+            issuers: Issuers::new(config.local_identity_providers, &config.identity_providers),
             changes: Mutex::new(()),
             admin: Admin::new(&config.audit),
         }
@@ -86,17 +86,15 @@ impl<B: Backend> Api<B> {
                 kind.eq_ignore_ascii_case("application/x-www-form-urlencoded")
             })
         };
-        let names_action = || {
-            Query::parse(parts.uri.query()).is_some_and(|query| query.has("Action") && query.has("Version"))
-        };
+        let query_has = |name| Query::parse(parts.uri.query()).is_some_and(|query| query.has(name));
         // With buckets in the names of hosts, S3's own forms come here too, and name what they are about in the query.
         let is_signed_at_most = || {
             let query = Query::parse(parts.uri.query());
             query.is_some_and(|query| query.pairs().all(|(name, _)| name.starts_with("X-Amz-")))
         };
         parts.uri.path() == "/"
-            && (parts.method == Method::POST && is_form() && is_signed_at_most()
-                || parts.method == Method::GET && names_action())
+            && (parts.method == Method::POST && (query_has("Action") || is_form() && is_signed_at_most())
+                || parts.method == Method::GET && query_has("Action") && query_has("Version"))
     }
 
     /// Answers a call.

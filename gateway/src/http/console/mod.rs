@@ -9,6 +9,7 @@ pub use crate::http::api::sts::oidc::code_flow::Client;
 pub use sign_in::SignInConfig;
 
 use crate::http::HttpConfig;
+use crate::http::api::sts::oidc::Issuers;
 use crate::http::query::Query;
 use hyper::header::{
     ACCEPT, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HeaderName,
@@ -60,7 +61,10 @@ impl Console {
         });
         Self {
             facts: facts.to_string(),
-            sign_in: SignIn::new(&config.sign_in, http.local_identity_providers),
+            sign_in: SignIn::new(
+                &config.sign_in,
+                Issuers::new(http.local_identity_providers, &http.identity_providers),
+            ),
         }
     }
 

@@ -4,6 +4,7 @@
 //! has in a cookie. So any gateway with the same configuration can finish what another one began.
 
 use super::{Client, PAGES, redirect};
+use crate::http::api::sts::oidc::Issuers;
 use crate::http::api::sts::oidc::code_flow::{Attempt, SignInError};
 use crate::http::query::{Query, percent_decode, percent_encode};
 use hyper::header::{COOKIE, HOST, HeaderValue, SET_COOKIE};
@@ -36,14 +37,14 @@ pub struct SignInConfig {
 /// Sends browsers to identity providers, and takes them back.
 pub struct SignIn {
     providers: Vec<SignInConfig>,
-    allows_local: bool,
+    issuers: Issuers,
     asking: Semaphore,
 }
 
 impl SignIn {
     /// With these providers.
-    pub fn new(providers: &[SignInConfig], allows_local: bool) -> Self {
-        Self { providers: providers.to_vec(), allows_local, asking: Semaphore::new(ASKING_MAX) }
+    pub fn new(providers: &[SignInConfig], issuers: Issuers) -> Self {
+        Self { providers: providers.to_vec(), issuers, asking: Semaphore::new(ASKING_MAX) }
     }
 
     /// Sends a browser to the provider that the query names.
@@ -57,7 +58,7 @@ impl SignIn {
             let attempt = Attempt::begin();
             let to = provider
                 .client
-                .begin(&provider.url, &attempt, &back(parts, is_tls), self.allows_local)
+                .begin(self.issuers.get(&provider.url), &attempt, &back(parts, is_tls))
                 .await?;
             let cookie = format!("{}.{}", attempt.secret(), percent_encode(&provider.name));
             Ok((to, cookie))
@@ -89,7 +90,7 @@ impl SignIn {
             let _asking = self.asking.try_acquire().map_err(|_| SignInError::busy())?;
             let back = back(parts, is_tls);
             let token =
-                provider.client.finish(&provider.url, &attempt, code, &back, self.allows_local).await?;
+                provider.client.finish(self.issuers.get(&provider.url), &attempt, code, &back).await?;
             // Which role that is for is said by the configuration, not by an address that anybody can write.
             let (token, name) = (percent_encode(&token), percent_encode(&provider.name));
             Ok(format!("{PAGES}#id_token={token}&provider={name}"))

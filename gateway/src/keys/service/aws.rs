@@ -18,14 +18,17 @@ use tenfour_encryption::DataKey;
 use time::OffsetDateTime;
 use time::macros::format_description;
 
+const DEFAULT_PROFILE: &str = "default";
+
 /// One endpoint.
 pub struct Aws {
     region: String,
     credentials: SecretFile,
+    profile: Option<String>,
 }
 
 /// What the file has: lines such as `access_key = "AKIA…"`, or Amazon's own `aws_access_key_id = AKIA…`.
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 struct Credentials<'a> {
     access_key: &'a str,
     secret_key: &'a str,
@@ -42,8 +45,8 @@ struct Told<'a> {
 
 impl Aws {
     /// One of this region.
-    pub fn new(region: &str, credentials_file: &Path) -> Self {
-        Self { region: region.to_owned(), credentials: SecretFile::new(credentials_file) }
+    pub fn new(region: &str, credentials_file: &Path, profile: Option<String>) -> Self {
+        Self { region: region.to_owned(), credentials: SecretFile::new(credentials_file), profile }
     }
 
     /// A new key, and what the endpoint makes of it.
@@ -70,10 +73,7 @@ impl Aws {
 
     async fn ask(&self, client: &Client, operation: &str, body: &Value) -> Result<Answer, KeyError> {
         let text = self.credentials.text().await?;
-        let Some(credentials) = Credentials::read(&text) else {
-            let why = "its credentials file has no `access_key` and `secret_key`";
-            return Err(KeyError::Unavailable(why.to_owned()));
-        };
+        let credentials = Credentials::read(&text, self.profile.as_deref()).map_err(KeyError::Unavailable)?;
         let body = body.to_string();
         let headers = self.headers(client.url(), &credentials, operation, &body);
         let headers = headers.map_err(|error| KeyError::Unavailable(error.to_string()))?;
@@ -116,18 +116,34 @@ impl Aws {
 }
 
 impl<'a> Credentials<'a> {
-    fn read(text: &'a str) -> Option<Self> {
-        let mut read = Self::default();
-        for (name, value) in text.lines().filter_map(|line| line.split_once('=')) {
+    /// Reads one profile: the named one, else `default`, else the only one. Lines before the first section belong to `default`.
+    fn read(text: &'a str, profile: Option<&str>) -> Result<Self, String> {
+        let (mut profiles, mut section) = (BTreeMap::<&str, Self>::new(), DEFAULT_PROFILE);
+        for line in text.lines().map(str::trim) {
+            if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+                section = name.trim().strip_prefix("profile ").unwrap_or(name).trim();
+                continue;
+            }
+            let Some((name, value)) = line.split_once('=') else { continue };
             let value = value.trim().trim_matches('"');
             match name.trim() {
-                "access_key" | "aws_access_key_id" => read.access_key = value,
-                "secret_key" | "aws_secret_access_key" => read.secret_key = value,
-                "session_token" | "aws_session_token" => read.session_token = Some(value),
+                "access_key" | "aws_access_key_id" => profiles.entry(section).or_default().access_key = value,
+                "secret_key" | "aws_secret_access_key" => {
+                    profiles.entry(section).or_default().secret_key = value
+                }
+                "session_token" | "aws_session_token" => {
+                    profiles.entry(section).or_default().session_token = Some(value);
+                }
                 _ => {}
             }
         }
-        (!read.access_key.is_empty() && !read.secret_key.is_empty()).then_some(read)
+        let only = profiles.keys().next().copied().filter(|_| profiles.len() == 1);
+        let name = profile.or(only).unwrap_or(DEFAULT_PROFILE);
+        let found =
+            profiles.get(name).filter(|found| !found.access_key.is_empty() && !found.secret_key.is_empty());
+        found.copied().ok_or_else(|| {
+            format!("its credentials file has no `access_key` and `secret_key` in the profile {name:?}: check the file and the option `profile`")
+        })
     }
 }
 
@@ -148,7 +164,8 @@ fn read<'a>(answer: &'a Answer, key: &str) -> Result<Told<'a>, KeyError> {
     let kind = refusal["__type"].as_str().unwrap_or_default();
     // Some put the name of a service in front.
     Err(match kind.rsplit('#').next().unwrap_or_default() {
-        "NotFoundException" => KeyError::NoSuchKey(key.to_owned()),
+        "AccessDeniedException" | "AccessDenied" => KeyError::Denied(message.to_owned()),
+        "NotFoundException" | "InvalidArnException" => KeyError::NoSuchKey(key.to_owned()),
         "DisabledException" | "KMSInvalidStateException" => KeyError::Disabled(key.to_owned()),
         "InvalidCiphertextException" | "IncorrectKeyException" => KeyError::Damaged,
         kind => KeyError::Unavailable(format!("it answers with {} {kind}: {message}", answer.status)),
@@ -161,13 +178,31 @@ mod tests {
 
     #[test]
     fn credentials_are_read_in_either_form() {
-        let own = Credentials::read("access_key = \"AK\"\nsecret_key = \"a=b\"\n").unwrap();
+        let own = Credentials::read("access_key = \"AK\"\nsecret_key = \"a=b\"\n", None).unwrap();
         assert_eq!((own.access_key, own.secret_key, own.session_token), ("AK", "a=b", None));
         let amazons =
             "[default]\naws_access_key_id = AK\naws_secret_access_key=s\naws_session_token = t\nregion = x\n";
-        let amazons = Credentials::read(amazons).unwrap();
+        let amazons = Credentials::read(amazons, None).unwrap();
         assert_eq!((amazons.access_key, amazons.secret_key, amazons.session_token), ("AK", "s", Some("t")));
-        assert!(Credentials::read("access_key = \"AK\"").is_none());
+        assert!(Credentials::read("access_key = \"AK\"", None).is_err());
+    }
+
+    #[test]
+    fn profiles_are_not_mixed() {
+        let default = "[default]\naws_access_key_id = D\naws_secret_access_key = d\n";
+        let other =
+            "[profile kms]\naws_access_key_id = K\naws_secret_access_key = k\naws_session_token = t\n";
+        let read = |text: &str, profile| {
+            let found = Credentials::read(text, profile).ok()?;
+            Some([found.access_key, found.secret_key, found.session_token.unwrap_or("-")].concat())
+        };
+        for text in [format!("{default}{other}"), format!("{other}{default}")] {
+            assert_eq!(read(&text, None).as_deref(), Some("Dd-"));
+            assert_eq!(read(&text, Some("kms")).as_deref(), Some("Kkt"));
+            assert_eq!(read(&text, Some("missing")), None);
+        }
+        assert_eq!(read(other, None).as_deref(), Some("Kkt"));
+        assert_eq!(read(&format!("{other}{}", default.replace("default", "second")), None), None);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Questions to a key service over HTTP: a few attempts, each with an end, and none for a moment after all have failed.
 
 use super::super::KeyError;
+use crate::tls_client::{self, TlsClientError};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
@@ -11,16 +12,11 @@ use hyper_util::rt::TokioExecutor;
 use parking_lot::Mutex;
 use std::error::Error as _;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_types::Scaled as _;
 use thiserror::Error;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
-use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::CertificateDer;
-use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use zeroize::Zeroizing;
 
 /// So often a question is asked.
@@ -40,12 +36,9 @@ pub enum ClientError {
     /// Not a URL.
     #[error("{0:?} is no URL that begins with http:// or https://")]
     Url(String),
-    /// Nobody can be believed by this file.
-    #[error("{0} holds no certificate in PEM that can be used")]
-    Certificates(String),
-    /// TLS cannot be had.
-    #[error("TLS: {0}")]
-    Tls(String),
+    /// Its certificate cannot be verified.
+    #[error(transparent)]
+    Tls(#[from] TlsClientError),
 }
 
 /// A question, to be sent as often as it takes.
@@ -84,16 +77,7 @@ impl Client {
         if !url.parse().is_ok_and(|uri| is_url(&uri)) {
             return Err(ClientError::Url(url));
         }
-        let mut roots = RootCertStore::empty();
-        match ca_file {
-            Some(file) => add(&mut roots, file)?,
-            None => drop(roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs)),
-        }
-        #[expect(deprecated, reason = "what it lacks is key exchange that withstands quantum computers")]
-        let provider = Arc::new(ring::default_provider());
-        let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-        let config = config.map_err(|error| ClientError::Tls(error.to_string()))?;
-        let config = config.with_root_certificates(roots).with_no_client_auth();
+        let config = tls_client::config(ca_file)?;
         let connector =
             HttpsConnectorBuilder::new().with_tls_config(config).https_or_http().enable_http1().build();
         let pool = Pool::builder(TokioExecutor::new()).build(connector);
@@ -158,12 +142,4 @@ impl Client {
         }
         Ok(Answer { status, body })
     }
-}
-
-fn add(roots: &mut RootCertStore, file: &Path) -> Result<(), ClientError> {
-    let unusable = || ClientError::Certificates(file.display().to_string());
-    let certificates = CertificateDer::pem_file_iter(file).map_err(|_| unusable())?;
-    let certificates: Vec<_> = certificates.collect::<Result<_, _>>().map_err(|_| unusable())?;
-    let (added, _) = roots.add_parsable_certificates(certificates);
-    if added == 0 { Err(unusable()) } else { Ok(()) }
 }

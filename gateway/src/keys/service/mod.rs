@@ -70,6 +70,8 @@ pub enum EngineConfig {
         region: String,
         /// The file with the access key and its secret key.
         credentials_file: PathBuf,
+        /// The profile in that file; `default`, or the only one, if not set.
+        profile: Option<String>,
     },
 }
 
@@ -212,7 +214,9 @@ impl Service {
                 let vault = Vault::new(mount, namespace.as_deref(), token_file);
                 Engine::Vault(vault.ok_or_else(|| ServiceConfigError::Names(config.url.clone()))?)
             }
-            EngineConfig::Aws { region, credentials_file } => Engine::Aws(Aws::new(region, credentials_file)),
+            EngineConfig::Aws { region, credentials_file, profile } => {
+                Engine::Aws(Aws::new(region, credentials_file, profile.clone()))
+            }
         };
         Ok(Self {
             keys: config.keys.clone(),

@@ -127,6 +127,7 @@ impl StandIn {
         let context = body["EncryptionContext"].to_string();
         let answer = match (operation, body["KeyId"].as_str()) {
             (_, Some("disabled")) => return error("DisabledException"),
+            (_, Some("foreign")) => return error("AccessDeniedException"),
             (_, Some("missing")) => return error("com.amazonaws.kms#NotFoundException"),
             ("GenerateDataKey", Some(_)) => {
                 let (plaintext, wrapped) = self.made(&context);
@@ -254,7 +255,7 @@ async fn aws_kms_is_signed_for_and_its_refusals_are_told_apart() {
     let (service, folder) = (StandIn::new(""), tempfile::tempdir().unwrap());
     let credentials_file = token(folder.path(), "access_key = \"AK\"\nsecret_key = \"s\"\n");
     let config = ServiceConfig {
-        engine: EngineConfig::Aws { region: REGION.into(), credentials_file },
+        engine: EngineConfig::Aws { region: REGION.into(), credentials_file, profile: None },
         keys: vec!["*".into()],
         ..vault(&service.open().await, Path::new(""))
     };
@@ -266,6 +267,8 @@ async fn aws_kms_is_signed_for_and_its_refusals_are_told_apart() {
     assert_eq!(*service.asked.lock(), ["GenerateDataKey", "Decrypt"]);
     let refusal = async |key: &str| make(&keys, &asked(key, None, false)).await.unwrap_err();
     assert_eq!(refusal("disabled").await, KeyError::Disabled("disabled".into()));
+    let denied = crate::ops::refusal::Refusal::from(refusal("foreign").await);
+    assert_eq!(denied.code(), "AccessDenied");
     assert_eq!(refusal("missing").await, KeyError::NoSuchKey("missing".into()));
     assert!(matches!(make(&keys, &asked(arn, Some("[]"), false)).await, Err(KeyError::Refused(_))));
 }

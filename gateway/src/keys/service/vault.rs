@@ -121,6 +121,10 @@ impl Vault {
             StatusCode::BAD_REQUEST if says("authentication failed") || says("invalid ciphertext") => {
                 KeyError::Damaged
             }
+            // An expired token is the gateway's own fault, and passes when the token is renewed.
+            StatusCode::FORBIDDEN if !says("invalid token") => {
+                KeyError::Denied(format!("{}: {}", answer.status, errors.trim()))
+            }
             StatusCode::NOT_FOUND => KeyError::Unavailable(format!("nothing is mounted at {:?}", self.mount)),
             status => KeyError::Unavailable(format!("it answers with {status}: {}", errors.trim())),
         })

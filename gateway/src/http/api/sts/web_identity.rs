@@ -34,7 +34,7 @@ pub async fn assume_role<B: Backend>(api: &Api<B>, call: &Call) -> Result<Xml, A
     };
     let unknown = || invalid(format!("No OpenIDConnect provider found in your account for {issuer}"));
     let trusted = provider.ok_or_else(unknown)?;
-    let claims = oidc::claims(token, &trusted, now_ms() / 1000, api.allows_local).await.map_err(refused)?;
+    let claims = oidc::claims(token, &trusted, now_ms() / 1000, &api.issuers).await.map_err(refused)?;
     let (config, keys) = issue::newest(api.backend()).await?;
     if self::provider(&config, &issuer).as_ref() != Some(&trusted) {
         // It was changed while its token was verified.

@@ -3,9 +3,9 @@
 //! All that is sent to the provider follows from one secret of the attempt, by a hash: whoever sees what was sent learns neither the secret nor the
 //! rest of it.
 
-use super::fetch::{self, Post};
+use super::fetch::{self, Post, Resource};
 use super::jwt::Unverified;
-use super::{Unread, discovery};
+use super::{Issuer, Unread, discovery};
 use crate::events::Token;
 use crate::http::query::percent_encode;
 use base64::Engine as _;
@@ -105,12 +105,11 @@ impl Client {
     /// Where the browser is to go, so that the provider at this URL asks who sits there. `back` is where it goes afterwards.
     pub async fn begin(
         &self,
-        provider: &str,
+        issuer: Issuer<'_>,
         attempt: &Attempt,
         back: &str,
-        allows_local: bool,
     ) -> Result<String, SignInError> {
-        let at = discovery(provider, allows_local).await?.authorization_endpoint;
+        let at = discovery(issuer).await?.authorization_endpoint;
         let at = at.ok_or_else(|| SignInError::refused("it says of no page where people sign in"))?;
         let challenge = URL_SAFE_NO_PAD.encode(Sha256::digest(attempt.derived("verifier")));
         let asked = form(&[
@@ -129,17 +128,16 @@ impl Client {
     /// The token for the code with which the browser came back from this attempt.
     pub async fn finish(
         &self,
-        provider: &str,
+        issuer: Issuer<'_>,
         attempt: &Attempt,
         code: &str,
         back: &str,
-        allows_local: bool,
     ) -> Result<String, SignInError> {
         #[derive(Deserialize)]
         struct Answer {
             id_token: String,
         }
-        let found = discovery(provider, allows_local).await?;
+        let found = discovery(issuer).await?;
         let at = found
             .token_endpoint
             .ok_or_else(|| SignInError::refused("it says of no place where codes are exchanged"))?;
@@ -148,7 +146,6 @@ impl Client {
             ("grant_type", "authorization_code"),
             ("code", code),
             ("redirect_uri", back),
-            ("client_id", self.id.as_str()),
             ("code_verifier", verifier.as_str()),
         ];
         let takes =
@@ -162,8 +159,12 @@ impl Client {
                 authorization = Some(format!("Basic {}", STANDARD.encode(proof)));
             }
         }
+        // Some providers take a `client_id` beside Basic authentication for a second method, which RFC 6749 forbids.
+        if authorization.is_none() {
+            fields.push(("client_id", self.id.as_str()));
+        }
         let post = Post { form: form(&fields), authorization };
-        let answer = fetch::post(&at, provider, allows_local, &post).await.map_err(Unread::from)?;
+        let answer = fetch::request(&at, issuer, Resource::Form(&post)).await.map_err(Unread::from)?;
         let answer: Answer = serde_json::from_slice(&answer)
             .map_err(|_| SignInError::refused("its answer has no token: does it know the scope `openid`?"))?;
         // STS verifies the rest of it. That it is of this attempt is known here alone.

@@ -4,6 +4,7 @@
 //! machine and what only it reaches are for providers that are there. It goes by the addresses that are connected to, however they are named. No
 //! answer leads elsewhere, and of none is anything told to who asks, but for public keys and the token of who signs in.
 
+use super::issuer::{Issuer, port};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::client::conn::http1;
@@ -12,17 +13,13 @@ use hyper_util::rt::TokioIo;
 use std::fmt::Display;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tenfour_types::Scaled as _;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::ServerName;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 /// Longest document, bytes.
 const DOCUMENT_BYTES_MAX: usize = 256 << 10;
@@ -59,28 +56,23 @@ pub struct Post {
     pub authorization: Option<String>,
 }
 
-/// Reads the document at an address that the provider of this URL names. `allows_local`: names of hosts may stand for addresses that only this
-/// machine reaches.
-pub async fn document(url: &str, provider: &str, allows_local: bool) -> Result<Bytes, FetchError> {
-    ask(url, provider, allows_local, None).await
+/// What is requested from a provider.
+#[derive(Clone, Copy)]
+pub enum Resource<'a> {
+    /// The discovery document.
+    Discovery,
+    /// The signing keys.
+    Keys,
+    /// The response to a form.
+    Form(&'a Post),
 }
 
-/// Sends a form there; the answer.
-pub async fn post(url: &str, provider: &str, allows_local: bool, post: &Post) -> Result<Bytes, FetchError> {
-    ask(url, provider, allows_local, Some(post)).await
-}
-
-async fn ask(
-    url: &str,
-    provider: &str,
-    allows_local: bool,
-    post: Option<&Post>,
-) -> Result<Bytes, FetchError> {
+/// Requests a resource at a URL that the issuer names.
+pub async fn request(url: &str, issuer: Issuer<'_>, resource: Resource<'_>) -> Result<Bytes, FetchError> {
     let uri: Uri = url.parse().map_err(|_| FetchError::Address(url.to_owned()))?;
-    let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 });
-    let host = host(&uri).to_owned();
-    let found = async { Ok(lookup_host((host, port)).await?.collect()) };
-    fetch(url, provider, allows_local, found, post).await
+    let address = (host(&uri).to_owned(), port(&uri));
+    let found = async { Ok(lookup_host(address).await?.collect()) };
+    fetch(url, issuer, found, resource).await
 }
 
 /// The host of an address, without the brackets of IPv6.
@@ -91,32 +83,32 @@ fn host(uri: &Uri) -> &str {
 /// The same, where these are the addresses of the host.
 async fn fetch(
     url: &str,
-    provider: &str,
-    allows_local: bool,
+    issuer: Issuer<'_>,
     found: impl Future<Output = io::Result<Vec<SocketAddr>>>,
-    post: Option<&Post>,
+    resource: Resource<'_>,
 ) -> Result<Bytes, FetchError> {
     let uri: Uri = url.parse().map_err(|_| FetchError::Address(url.to_owned()))?;
-    let is_provider_here = provider.parse().is_ok_and(|provider| is_here(&provider));
+    let is_provider_here = issuer.url.parse().is_ok_and(|provider| is_here(&provider));
     if !is_allowed(&uri, is_provider_here) {
         return Err(FetchError::Address(url.to_owned()));
     }
     let failed = |why: &(dyn Display + Sync)| FetchError::Failed(url.to_owned(), why.to_string());
     let asked = async {
         let found = found.await.map_err(|error| failed(&error))?;
-        let is_good = |address: &&SocketAddr| allows_local || is_provider_here || !is_local(address.ip());
+        let is_good =
+            |address: &&SocketAddr| issuer.allows_local || is_provider_here || !is_local(address.ip());
         let good: Vec<&SocketAddr> = found.iter().filter(is_good).take(ADDRESSES_MAX).collect();
         if let (None, Some(address)) = (good.first(), found.first()) {
             return Err(FetchError::Local(url.to_owned(), address.ip()));
         }
         let stream = connect(&good).await.map_err(|error| failed(&error))?;
         if uri.scheme_str() != Some("https") {
-            return get(stream, &uri, post).await.map_err(|why| failed(&why));
+            return get(stream, &uri, issuer, resource).await.map_err(|why| failed(&why));
         }
         let name = ServerName::try_from(host(&uri).to_owned()).map_err(|error| failed(&error))?;
-        let tls = tls().map_err(|error| failed(&error))?;
+        let tls = issuer.connector().await.map_err(|error| failed(&error))?;
         let stream = tls.connect(name, stream).await.map_err(|error| failed(&error))?;
-        get(stream, &uri, post).await.map_err(|why| failed(&why))
+        get(stream, &uri, issuer, resource).await.map_err(|why| failed(&why))
     };
     timeout(WITHIN.scaled(), asked).await.map_err(|_| failed(&"no answer in time"))?
 }
@@ -140,22 +132,35 @@ async fn connect(addresses: &[&SocketAddr]) -> io::Result<TcpStream> {
 async fn get(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     uri: &Uri,
-    post: Option<&Post>,
+    issuer: Issuer<'_>,
+    resource: Resource<'_>,
 ) -> Result<Bytes, String> {
     let (mut asking, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let authority = uri.authority().map_or("", |authority| authority.as_str());
-    let mut request = if post.is_some() { Request::post(path) } else { Request::get(path) };
-    request = request.header(header::HOST, authority).header(header::ACCEPT, "application/json");
-    if post.is_some() {
-        request = request.header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
-    }
-    if let Some(authorization) = post.and_then(|post| post.authorization.as_ref()) {
+    // Kubernetes serves its keys only as a JWK set, and answers 406 to a request for plain JSON.
+    let accept = match resource {
+        Resource::Keys => "application/jwk-set+json, application/json",
+        Resource::Discovery | Resource::Form(_) => "application/json",
+    };
+    let (mut request, body) = match resource {
+        Resource::Form(post) => {
+            let request =
+                Request::post(path).header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
+            (request, Bytes::from(post.form.clone()))
+        }
+        Resource::Discovery | Resource::Keys => (Request::get(path), Bytes::new()),
+    };
+    request = request.header(header::HOST, authority).header(header::ACCEPT, accept);
+    if let Resource::Form(Post { authorization: Some(authorization), .. }) = resource {
         request = request.header(header::AUTHORIZATION, authorization);
+    } else if !matches!(resource, Resource::Form(_))
+        && let Some(token) = issuer.bearer_token(uri).await?
+    {
+        request = request.header(header::AUTHORIZATION, token);
     }
-    let form = post.map_or_else(Bytes::new, |post| post.form.clone().into());
-    let request = request.body(Full::new(form));
+    let request = request.body(Full::new(body));
     let asked = async {
         let answer = asking.send_request(request.map_err(|error| error.to_string())?).await;
         let answer = answer.map_err(|error| error.to_string())?;
@@ -213,26 +218,15 @@ fn is_local(address: IpAddr) -> bool {
     }
 }
 
-/// Believes certificates that the system does.
-fn tls() -> Result<&'static TlsConnector, tokio_rustls::rustls::Error> {
-    static TLS: OnceLock<TlsConnector> = OnceLock::new();
-    if let Some(tls) = TLS.get() {
-        return Ok(tls);
-    }
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    #[expect(deprecated, reason = "what it lacks is key exchange that withstands quantum computers")]
-    let provider = Arc::new(ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    let config = config.with_root_certificates(roots).with_no_client_auth();
-    Ok(TLS.get_or_init(|| Arc::new(config).into()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
+
+    fn issuer(url: &str, allows_local: bool) -> Issuer<'_> {
+        Issuer { url, allows_local, config: None }
+    }
 
     #[test]
     fn only_https_is_asked_and_this_machine_for_its_own_providers() {
@@ -280,7 +274,8 @@ mod tests {
         let at = server.local_addr().unwrap();
         let found = || std::future::ready(io::Result::Ok(vec![at]));
         let url = "https://id.example/keys";
-        let refused = fetch(url, "https://id.example", false, found(), None).await.unwrap_err();
+        let refused =
+            fetch(url, issuer("https://id.example", false), found(), Resource::Keys).await.unwrap_err();
         assert_eq!(refused, FetchError::Local(url.to_owned(), at.ip()));
         assert!(refused.to_string().contains("local_identity_providers"), "{refused}");
         // Where that is wished, it is asked, by TLS; nobody was before.
@@ -288,7 +283,8 @@ mod tests {
             let (mut client, _) = server.accept().await.unwrap();
             client.read_u8().await.unwrap()
         };
-        let (first, failed) = tokio::join!(asked, fetch(url, "https://id.example", true, found(), None));
+        let (first, failed) =
+            tokio::join!(asked, fetch(url, issuer("https://id.example", true), found(), Resource::Keys));
         assert_eq!(first, 22, "a handshake");
         assert!(matches!(failed, Err(FetchError::Failed(..))), "{failed:?}");
     }
@@ -316,7 +312,8 @@ mod tests {
         let url = format!("http://{at}/a?b");
         let asking = async {
             let provider = format!("http://{at}");
-            (document(&url, &provider, false).await, document(&url, &provider, false).await)
+            let read = || request(&url, issuer(&provider, false), Resource::Discovery);
+            (read().await, read().await)
         };
         let ((), (read, moved)) = tokio::join!(answering, asking);
         assert_eq!(read.unwrap(), "{}");

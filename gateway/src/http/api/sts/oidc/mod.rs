@@ -5,10 +5,13 @@
 
 pub mod code_flow;
 mod fetch;
+mod issuer;
 mod jwt;
 
+pub use issuer::{IdentityProviderConfig, Issuer, Issuers};
 pub use jwt::Claims;
 
+use fetch::Resource;
 use jwt::{Key, Unverified};
 use parking_lot::Mutex as Lock;
 use serde::Deserialize;
@@ -81,22 +84,21 @@ pub fn issuer(token: &str) -> Option<String> {
     Unverified::parse(token)?.issuer().map(str::to_owned)
 }
 
-/// What a token claims, if this provider issued it, for one of its clients, and it is valid now. `allows_local`: the provider may be where only this
-/// machine reaches it.
+/// What a token claims, if this provider issued it, for one of its clients, and it is valid now.
 pub async fn claims(
     token: &str,
     provider: &OidcProvider,
     now_s: u64,
-    allows_local: bool,
+    issuers: &Issuers,
 ) -> Result<Claims, Untrusted> {
     let token = Unverified::parse(token).ok_or_else(|| invalid(NO_TOKEN))?;
     if token.issuer() != Some(provider.url.as_str()) {
         return Err(invalid("The token is of another identity provider"));
     }
-    let known = Known::of(&provider.url);
-    let mut keys = known.keys(false, allows_local).await?;
+    let (known, issuer) = (Known::of(&provider.url), issuers.get(&provider.url));
+    let mut keys = known.keys(false, issuer).await?;
     if token.verified_by(&keys).is_none() {
-        keys = known.keys(true, allows_local).await?;
+        keys = known.keys(true, issuer).await?;
     }
     let no_key = || invalid("Couldn't retrieve verification key from your identity provider");
     let verified = token.verified_by(&keys).ok_or_else(no_key)?;
@@ -185,14 +187,14 @@ impl Known {
     }
 
     /// The keys; newer ones than are known, if that may be. Whoever waits for an answer has that one.
-    async fn keys(&self, wants_newer: bool, allows_local: bool) -> Result<Arc<Vec<Key>>, Untrusted> {
+    async fn keys(&self, wants_newer: bool, issuer: Issuer<'_>) -> Result<Arc<Vec<Key>>, Untrusted> {
         let mut state = self.state.lock().await;
         let is_asked = state.asked.is_some_and(|at| at.elapsed() < ASK_EVERY.scaled());
         if is_asked || !wants_newer && state.keys().is_ok() {
             return state.keys();
         }
         state.asked = Some(Instant::now());
-        match read(&self.url, allows_local).await {
+        match read(issuer).await {
             Ok(keys) => state.read = Some((Instant::now(), Arc::new(keys))),
             Err(error) => {
                 tracing::warn!(provider = self.url, %error, "the keys of an identity provider could not be read");
@@ -217,16 +219,20 @@ struct Discovery {
     token_endpoint_auth_methods_supported: Vec<String>,
 }
 
-/// Reads a provider's keys, by its discovery document.
-async fn read(url: &str, allows_local: bool) -> Result<Vec<Key>, Unread> {
-    let discovery = discovery(url, allows_local).await?;
-    let keys = fetch::document(&discovery.jwks_uri, url, allows_local).await?;
+/// Reads a provider's keys from the configured URL, or else from the one in its discovery document.
+async fn read(issuer: Issuer<'_>) -> Result<Vec<Key>, Unread> {
+    let keys = match issuer.config.and_then(|config| config.jwks_url.as_deref()) {
+        // The operator chose this URL, so it is trusted like the issuer's own.
+        Some(url) => fetch::request(url, Issuer { url, ..issuer }, Resource::Keys).await?,
+        None => fetch::request(&discovery(issuer).await?.jwks_uri, issuer, Resource::Keys).await?,
+    };
     jwt::keys(&keys).ok_or(Unread::Wrong("The provider's keys are malformed"))
 }
 
-async fn discovery(url: &str, allows_local: bool) -> Result<Discovery, Unread> {
+async fn discovery(issuer: Issuer<'_>) -> Result<Discovery, Unread> {
+    let url = issuer.url;
     let at = format!("{}/.well-known/openid-configuration", url.trim_end_matches('/'));
-    let document = fetch::document(&at, url, allows_local).await?;
+    let document = fetch::request(&at, issuer, Resource::Discovery).await?;
     let discovery: Discovery = serde_json::from_slice(&document)
         .map_err(|_| Unread::Wrong("The provider's discovery document is malformed"))?;
     if discovery.issuer != url {

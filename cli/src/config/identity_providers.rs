@@ -1,0 +1,61 @@
+//! The `[[identity_providers]]` sections of a gateway's file.
+
+use anyhow::{Result, anyhow, ensure};
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+use tenfour_gateway::http::IdentityProviderConfig;
+
+/// How the gateway reaches one OpenID Connect provider.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct IdentityProviderSection {
+    /// The issuer's URL, as registered with IAM.
+    pub url: String,
+    /// PEM certificates that replace the system's roots for this provider.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ca_file: Option<PathBuf>,
+    /// A file with a bearer token for the discovery document and the signing keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token_file: Option<PathBuf>,
+    /// Where to fetch the signing keys without discovery.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub jwks_url: Option<String>,
+}
+
+/// Validates the sections and the files that they name.
+pub fn identity_providers(sections: &[IdentityProviderSection]) -> Result<Vec<IdentityProviderConfig>> {
+    let mut configs: Vec<IdentityProviderConfig> = Vec::new();
+    for IdentityProviderSection { url, ca_file, token_file, jwks_url } in sections.iter().cloned() {
+        let section = format!("[[identity_providers]] {url:?}");
+        ensure!(!configs.iter().any(|known| known.is_for(&url)), "{section}: the issuer is configured twice");
+        let config = IdentityProviderConfig { url, ca_file, token_file, jwks_url };
+        config.validate().map_err(|error| anyhow!("{section}: {error}"))?;
+        configs.push(config);
+    }
+    Ok(configs)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mistakes_are_reported_at_startup() {
+        let check = |texts: &[&str]| {
+            let sections: Vec<_> = texts.iter().map(|text| toml::from_str(text).unwrap()).collect();
+            identity_providers(&sections).map_err(|error| error.to_string())
+        };
+        assert_eq!(check(&["url = 'https://a'", "url = 'https://b'"]).unwrap().len(), 2);
+        for (texts, expected) in [
+            (&["url = 'https://a'", "url = 'https://a/'"][..], "twice"),
+            (&["url = 'a'"], "not a URL"),
+            (&["url = 'https://a'\njwks_url = '/keys'"], "not a URL"),
+            (&["url = 'https://a'\nca_file = '/nowhere/ca'"], "/nowhere/ca"),
+            (&["url = 'http://localhost'\nca_file = '/nowhere/ca'"], "https://"),
+            (&["url = 'https://a'\ntoken_file = '/nowhere/token'"], "/nowhere/token"),
+        ] {
+            let error = check(texts).unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! TLS configuration for connections to key services and identity providers.
+
+use std::path::Path;
+use std::sync::{Arc, LazyLock};
+use thiserror::Error;
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+
+/// Why a TLS client cannot be configured.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum TlsClientError {
+    /// The CA file is unreadable or has no usable certificate.
+    #[error("{0} holds no certificate in PEM that can be used")]
+    Certificates(String),
+    /// The TLS library rejected the configuration.
+    #[error("TLS: {0}")]
+    Tls(String),
+}
+
+/// Trusts only the certificates in `ca_file`, or the system's if there is none. Blocks while it reads them.
+pub fn config(ca_file: Option<&Path>) -> Result<ClientConfig, TlsClientError> {
+    static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        Arc::new(roots)
+    });
+    let roots = match ca_file {
+        Some(file) => Arc::new(read_roots(file)?),
+        None => SYSTEM_ROOTS.clone(),
+    };
+    #[expect(deprecated, reason = "what it lacks is key exchange that withstands quantum computers")]
+    let provider = Arc::new(ring::default_provider());
+    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let builder = builder.map_err(|error| TlsClientError::Tls(error.to_string()))?;
+    Ok(builder.with_root_certificates(roots).with_no_client_auth())
+}
+
+fn read_roots(file: &Path) -> Result<RootCertStore, TlsClientError> {
+    let unusable = || TlsClientError::Certificates(file.display().to_string());
+    let certificates = CertificateDer::pem_file_iter(file).map_err(|_| unusable())?;
+    let certificates: Vec<_> = certificates.collect::<Result<_, _>>().map_err(|_| unusable())?;
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(certificates);
+    if roots.is_empty() { Err(unusable()) } else { Ok(roots) }
+}
