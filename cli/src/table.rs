@@ -1,7 +1,11 @@
 //! Plain tables for terminals.
 
-/// Prints rows under a header, columns aligned: the first to the left, numbers to the right.
+use tenfour_access::directory::printable;
+
+/// Prints rows under a header, columns aligned: the first to the left, numbers to the right. Control characters are escaped.
 pub fn print(header: &[&str], rows: &[Vec<String>]) {
+    let escaped = |row: &Vec<String>| row.iter().map(|cell| printable(cell).into_owned()).collect();
+    let rows: Vec<Vec<String>> = rows.iter().map(escaped).collect();
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count());
         cells.chain(header.get(column).map(|title| title.chars().count())).max().unwrap_or(0)

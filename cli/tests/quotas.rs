@@ -152,3 +152,38 @@ fn what_the_first_release_stored_is_counted() {
         assert_eq!(used[0].bytes, released().bytes - 11 * MIB);
     });
 }
+
+#[test]
+fn any_access_key_names_its_user_and_names_are_printable() {
+    let Some(aws) = python_tool("aws") else { return };
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &["--nodes", "1"]);
+    for name in ["ann\x1b[31m", "ann\nbob", " "] {
+        let (succeeded, why) = admin(&up, &["user", "add", name]);
+        assert!(!succeeded && !why.contains('\x1b'), "{why}");
+    }
+    let iam = |arguments: &[&str]| {
+        let mut command = Command::new(&aws);
+        command.arg("iam").args(arguments).args(["--user-name", "ann", "--output", "text"]);
+        command.args(["--region", "us-east-1", "--endpoint-url", &up.endpoints[0]]);
+        command.env("AWS_ACCESS_KEY_ID", &up.credentials.access_key).env("AWS_EC2_METADATA_DISABLED", "true");
+        let output =
+            command.env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key).output().expect("aws runs");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8_lossy(&output.stdout).trim().to_owned()
+    };
+    done(&up, &["user", "add", "ann", "--access-key", "FIRSTKEYOFUSERANN"]);
+    let second = iam(&["create-access-key", "--query", "AccessKey.AccessKeyId"]);
+    iam(&["delete-access-key", "--access-key-id", "FIRSTKEYOFUSERANN"]);
+    assert!(
+        done(&up, &["quota", "set", "--user", &second, "--buckets", "1"]).contains("user FIRSTKEYOFUSERANN")
+    );
+    done(&up, &["bucket", "create", "one", "--owner", &second]);
+    assert!(!admin(&up, &["bucket", "create", "two", "--owner", "ann"]).0, "the quota applies");
+    for command in ["enable", "rotate-secret"] {
+        assert!(!admin(&up, &["user", command, "FIRSTKEYOFUSERANN"]).0, "a deleted key stays deleted");
+    }
+    done(&up, &["user", "remove", "FIRSTKEYOFUSERANN"]);
+    assert!(!done(&up, &["user", "list"]).contains("ann"));
+    up.stop();
+}

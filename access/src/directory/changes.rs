@@ -23,6 +23,8 @@ pub enum KeyChange {
     Name(String),
     /// It goes.
     Remove,
+    /// It is disabled and its secret destroyed. The record stays, because the key is its user's owner id.
+    Retire,
 }
 
 /// When something was made, and what makes it unique.

@@ -82,7 +82,8 @@ pub struct User {
     pub groups: BTreeSet<String>,
     /// Its access keys, and when they were made, seconds since 1970.
     pub keys: BTreeMap<String, u64>,
-    /// The access key by which it owns buckets, if it is a user of `tenfour admin user add`.
+    /// Its owner id, if it is a user of `tenfour admin user add`: its first access key, even after that key is deleted. Buckets, quotas, ACLs
+    /// and `CanonicalUser` refer to it.
     pub owner: Option<String>,
 }
 

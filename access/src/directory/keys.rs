@@ -25,11 +25,24 @@ pub struct KeyView<'a> {
     pub created_s: u64,
 }
 
+impl User {
+    /// Whether the key was deleted and remains only as this user's owner id.
+    pub fn has_retired(&self, access_key: &str) -> bool {
+        self.owner.as_deref() == Some(access_key) && !self.keys.contains_key(access_key)
+    }
+
+    /// Its access keys, and the retired one if there is one.
+    pub fn key_records(&self) -> impl Iterator<Item = &String> {
+        self.keys.keys().chain(self.owner.iter().filter(|owner| self.has_retired(owner)))
+    }
+}
+
 impl Directory {
     /// Finds out who holds each key. `unread` are the names of users whose documents cannot be read: nobody knows what they may do.
     pub(super) fn add_keys(&mut self, keys: &[Credential<'_>], unread: &BTreeSet<String>) {
         let documents = self.users.iter();
-        let known = documents.flat_map(|(name, user)| user.document.keys.keys().map(move |key| (key, name)));
+        let known =
+            documents.flat_map(|(name, user)| user.document.key_records().map(move |key| (key, name)));
         let known: HashMap<String, String> = known.map(|(key, name)| (key.clone(), name.clone())).collect();
         let mut names: BTreeMap<String, usize> = BTreeMap::new();
         for key in keys.iter().filter(|key| !key.is_root && !known.contains_key(key.access_key)) {
@@ -49,7 +62,9 @@ impl Directory {
                 let is_named = is_unique && is_user_name(key.display_name);
                 Some(self.add_owner(if is_named { key.display_name } else { key.access_key }, key.access_key))
             };
-            let holding = Holding { user, is_enabled: key.is_enabled };
+            let holder = user.as_ref().and_then(|name| self.users.get(name));
+            let is_retired = holder.is_some_and(|holder| holder.document.has_retired(key.access_key));
+            let holding = Holding { user, is_enabled: key.is_enabled && !is_retired };
             self.keys.insert(key.access_key.to_owned(), holding);
         }
     }
@@ -77,6 +92,16 @@ impl Directory {
     pub fn holder_of(&self, access_key: &str) -> Option<&User> {
         let holding = self.keys.get(access_key)?;
         self.users.get(holding.user.as_ref()?).map(|entry| &entry.document)
+    }
+
+    /// The id under which the holder of a key owns buckets; `None` for IAM users, whose buckets are root's.
+    pub fn owner_id<'a>(&'a self, access_key: &'a str) -> Option<&'a str> {
+        self.holder_of(access_key).map_or(Some(access_key), |holder| holder.owner.as_deref())
+    }
+
+    /// The stored key records of a user, including a retired key.
+    pub(super) fn records_of<'a>(&'a self, user: &'a User) -> impl Iterator<Item = &'a str> {
+        user.key_records().map(String::as_str).filter(|key| self.keys.contains_key(*key))
     }
 
     /// The access keys of a user.
@@ -111,10 +136,12 @@ impl Directory {
         Ok(Changes::default().and_key(access_key, KeyChange::Enable(is_enabled)))
     }
 
-    /// Removes an access key. `owns_buckets` says whether buckets belong to it: they would be root's, and the user could not get at them any more.
+    /// Removes an access key. The key that is the user's owner id is retired instead, so that the user keeps its buckets, quota and grants.
+    /// Any other key cannot be removed while buckets name it as their owner (`owns_buckets`): they would become root's.
     pub fn remove_key(&self, user: &str, access_key: &str, owns_buckets: bool) -> Result<Changes, IamError> {
         let mut user = self.user_with_key(user, access_key)?.clone();
-        if owns_buckets {
+        let is_owner_id = user.owner.as_deref() == Some(access_key);
+        if owns_buckets && !is_owner_id {
             let text = format!(
                 "Cannot delete entity, buckets belong to the access key {access_key}: remove them first, make the key inactive instead, or give \
                  them to root with `tenfour admin user remove`."
@@ -122,10 +149,8 @@ impl Directory {
             return Err(IamError::DeleteConflict(text));
         }
         user.keys.remove(access_key);
-        if user.owner.as_deref() == Some(access_key) {
-            user.owner = user.keys.keys().next().cloned();
-        }
-        Ok(Changes::put(&user)?.and_key(access_key, KeyChange::Remove))
+        let change = if is_owner_id { KeyChange::Retire } else { KeyChange::Remove };
+        Ok(Changes::put(&user)?.and_key(access_key, change))
     }
 
     fn user_with_key(&self, user: &str, access_key: &str) -> Result<&User, IamError> {

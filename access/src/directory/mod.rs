@@ -25,7 +25,7 @@ pub use documents::{
 pub use error::IamError;
 pub use identity::Identity;
 pub use keys::KeyView;
-pub use names::is_user_name;
+pub use names::{is_user_name, printable};
 pub use policies::no_such_version;
 pub use rights::Holder;
 pub use roles::RoleUpdate;

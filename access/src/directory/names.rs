@@ -1,6 +1,7 @@
 //! What names, paths and tags may look like, and how many there may be.
 
 use super::error::IamError;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 /// Longest name of a user or role, characters.
@@ -20,6 +21,26 @@ fn is_plain(name: &str, most: usize) -> bool {
 /// Whether a user can have this name.
 pub fn is_user_name(name: &str) -> bool {
     is_plain(name, NAME_MAX)
+}
+
+/// Escapes the characters that control a terminal, reorder or break a line, or are not allowed in XML. Stored display names may contain them.
+pub fn printable(text: &str) -> Cow<'_, str> {
+    let is_unsafe = |character: char| {
+        character.is_control()
+            || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{fffe}' | '\u{ffff}')
+    };
+    if !text.contains(is_unsafe) {
+        return Cow::Borrowed(text);
+    }
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        if is_unsafe(character) {
+            escaped.extend(character.escape_default());
+        } else {
+            escaped.push(character);
+        }
+    }
+    Cow::Owned(escaped)
 }
 
 /// Checks a name; `what` is the parameter that has it.
@@ -80,6 +101,12 @@ mod tests {
         for path in ["", "a", "/a", "a/", "//", "/a b/", "/ä/"] {
             assert!(check_path(path).is_err(), "{path}");
         }
+    }
+
+    #[test]
+    fn control_characters_are_escaped() {
+        assert_eq!(printable("Ann O'Neil, Büro \\ 1"), "Ann O'Neil, Büro \\ 1");
+        assert_eq!(printable("a\x1b[31m\n\u{9b}\u{202e}\u{ffff}"), r"a\u{1b}[31m\n\u{9b}\u{202e}\u{ffff}");
     }
 
     #[test]

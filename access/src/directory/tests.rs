@@ -52,6 +52,7 @@ impl Kept {
             match change {
                 KeyChange::Create(name) => drop(self.keys.insert(key, (name, true))),
                 KeyChange::Remove => drop(self.keys.remove(&key)),
+                KeyChange::Retire => self.keys.get_mut(&key).unwrap().1 = false,
                 KeyChange::Enable(enabled) => self.keys.get_mut(&key).unwrap().1 = enabled,
                 KeyChange::Name(name) => self.keys.get_mut(&key).unwrap().0 = name,
             }
@@ -184,14 +185,16 @@ fn an_owner_keeps_its_buckets_with_another_key() {
     assert_eq!(kept.directory().of_key("A2").unwrap().owner.as_deref(), Some("A"));
     let full = kept.directory().create_key("ann", "A3", &birth).unwrap_err();
     assert_eq!(full.code(), "LimitExceeded");
-    assert_eq!(kept.directory().remove_key("ann", "A", true).unwrap_err().code(), "DeleteConflict");
-    kept.change(|directory| directory.remove_key("ann", "A", false));
-    assert_eq!(kept.directory().of_key("A2").unwrap().owner.as_deref(), Some("A2"));
+    assert_eq!(kept.directory().remove_key("ann", "A2", true).unwrap_err().code(), "DeleteConflict");
+    kept.change(|directory| directory.remove_key("ann", "A", true));
+    assert_eq!(kept.directory().of_key("A2").unwrap().owner.as_deref(), Some("A"));
+    kept.keys.get_mut("A").unwrap().1 = true;
+    assert!(kept.directory().of_key("A").is_none(), "a retired key cannot be enabled again");
     kept.change(|directory| directory.update_user("ann", Some("anna"), None));
     assert_eq!(kept.keys["A2"].0, "anna");
     assert_eq!(kept.directory().delete_user("anna").unwrap_err().code(), "DeleteConflict");
     kept.change(|directory| directory.forget_user("anna"));
-    assert!(kept.documents.is_empty() && !kept.keys.contains_key("A2"));
+    assert!(kept.documents.is_empty() && !kept.keys.contains_key("A2") && !kept.keys.contains_key("A"));
 }
 
 #[test]

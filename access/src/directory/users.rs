@@ -104,7 +104,7 @@ impl Directory {
         }
         let renamed =
             |changes: Changes, held: &str| changes.and_key(held, KeyChange::Name(new_name.to_owned()));
-        Ok(self.keys_of(&user).map(|held| held.access_key).fold(changes.and_put(&user)?, renamed))
+        Ok(self.records_of(&user).fold(changes.and_put(&user)?, renamed))
     }
 
     /// Puts tags on a user, or takes some off.
@@ -159,13 +159,13 @@ impl Directory {
         if !user.groups.is_empty() {
             return conflict("remove users from group");
         }
-        Ok(Changes::remove(user))
+        self.forget_user(name)
     }
 
     /// Removes a user with all that it has.
     pub fn forget_user(&self, name: &str) -> Result<Changes, IamError> {
         let user = self.user(name)?;
-        let keys = self.keys_of(user).map(|held| held.access_key);
+        let keys = self.records_of(user);
         Ok(keys.fold(Changes::remove(user), |changes, held| changes.and_key(held, KeyChange::Remove)))
     }
 }

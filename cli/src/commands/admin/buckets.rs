@@ -66,11 +66,11 @@ async fn create(name: BucketName, owner: Option<&str>, which: &ClusterArguments)
         if let Some(bucket) = config.buckets.values().find(|bucket| bucket.name == name) {
             bail!("there is a bucket {name} already; it belongs to {}", shown(&config, &bucket.owner));
         }
-        let owner = owner_of(&config, owner)?;
+        let (owner, owner_id) = owner_of(&config, owner)?;
         let mut settings = BucketSettings::default();
         let who = Requester::new(&owner.access_key, &owner.secret_key);
         acls::begin(gateway, (&who, &name), None, &Asked::default(), &mut settings).await.map_err(told)?;
-        let (name, owner, created_ms) = (name.clone(), owner.access_key.clone(), now_ms());
+        let (name, owner, created_ms) = (name.clone(), owner_id, now_ms());
         // What every level understands.
         let command = match settings == BucketSettings::default() {
             true => ClusterCommand::CreateBucket { name, owner, created_ms },
@@ -116,22 +116,28 @@ async fn list(which: &ClusterArguments) -> Result<()> {
 
 /// A user as `tenfour admin user list` has it, by one of its access keys.
 fn shown(config: &Config, access_key: &str) -> String {
-    config.users.get(access_key).map_or(access_key, |user| &user.display_name).to_owned()
+    let name = config.users.get(access_key).map_or(access_key, |user| &user.display_name);
+    tenfour_access::directory::printable(name).into_owned()
 }
 
-/// The user of this access key or name, who has buckets; else root.
-fn owner_of<'a>(config: &'a Config, named: Option<&str>) -> Result<&'a User> {
-    let Some(named) = named else { return root(config).context("the cluster has no root user") };
+/// Credentials and owner id of the user with this access key or name; root's by default.
+fn owner_of<'a>(config: &'a Config, named: Option<&str>) -> Result<(&'a User, String)> {
+    let Some(named) = named else {
+        let root = root(config).context("the cluster has no root user")?;
+        return Ok((root, root.access_key.clone()));
+    };
     let by_name = || config.users.values().find(|user| user.display_name == named);
     let user = config.users.get(named).or_else(by_name);
     let user = user.with_context(|| {
         format!("no user has the name or access key {named}: see `tenfour admin user list`")
     })?;
-    let holder = directory(config).holder_of(&user.access_key).map(|holder| holder.owner.is_some());
-    if !user.root && holder == Some(false) {
+    let directory = directory(config);
+    let Some(id) = directory.owner_id(&user.access_key) else {
         bail!("{named} is a user of IAM, who owns no buckets: they are root's, and policies let it in");
-    }
-    Ok(user)
+    };
+    let keys = directory.holder_of(id).into_iter().flat_map(|holder| holder.keys.keys());
+    let enabled = keys.filter_map(|key| config.users.get(key)).find(|key| key.enabled);
+    Ok((enabled.unwrap_or(user), id.to_owned()))
 }
 
 fn told(refusal: Refusal) -> anyhow::Error {

@@ -159,13 +159,7 @@ async fn change_of_user(
 ) -> Result<()> {
     for _ in 0..TRIES {
         let config = metadata.refresh_config().await?;
-        let user = config.users.get(access_key);
-        let user = user.with_context(|| format!("no user has the access key {access_key}"))?;
-        let holder = directory(&config).holder_of(access_key).map(|holder| holder.owner.is_none());
-        if holder == Some(true) && !user.root {
-            bail!("{access_key} is of a user of IAM, who owns no buckets: limit the buckets that it uses");
-        }
-        let name = Quota::of_user(access_key);
+        let name = Quota::of_user(&owner_id(&config, access_key)?);
         let known = config.identities.documents.get(&name).map(|text| Quota::read(text)).unwrap_or_default();
         let quota = change(known);
         if quota.bytes.is_some() || quota.objects.is_some() {
@@ -184,6 +178,14 @@ async fn change_of_user(
         }
     }
     bail!("refused: {}", ClusterRefusal::IdentitiesChanged)
+}
+
+/// A user's quota is stored under its owner id, whichever of its access keys names it.
+fn owner_id(config: &Config, access_key: &str) -> Result<String> {
+    ensure!(config.users.contains_key(access_key), "no user has the access key {access_key}");
+    directory(config).owner_id(access_key).map(str::to_owned).with_context(|| {
+        format!("{access_key} is of a user of IAM, who owns no buckets: limit the buckets that it uses")
+    })
 }
 
 fn find<'a>(config: &'a Config, name: &BucketName) -> Result<&'a Bucket> {
@@ -222,8 +224,10 @@ fn row(name: String, used: Usage, quota: Quota) -> Vec<String> {
 async fn show(metadata: &Metadata, whose: Option<&Whose>) -> Result<()> {
     let config = metadata.refresh_config().await?;
     let all = held(metadata, &config, None).await?;
+    let owner =
+        whose.and_then(|whose| whose.user.as_deref()).map(|key| owner_id(&config, key)).transpose()?;
     let is_meant = |bucket: Option<&BucketName>, user: Option<&str>| {
-        whose.is_none_or(|whose| whose.bucket.as_ref() == bucket && whose.user.as_deref() == user)
+        whose.is_none_or(|whose| whose.bucket.as_ref() == bucket && owner.as_deref() == user)
     };
     let mut rows = Vec::new();
     for Held { bucket, used, quota } in all.iter().filter(|held| !held.quota.is_none()) {

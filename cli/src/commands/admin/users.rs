@@ -10,7 +10,7 @@ use futures::StreamExt as _;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::pin::pin;
-use tenfour_access::directory::Changes;
+use tenfour_access::directory::{Changes, printable};
 use tenfour_gateway::ops::dates::iso_date;
 use tenfour_gateway::ops::key_uses;
 use tenfour_gateway::ops::requester::directory;
@@ -118,6 +118,12 @@ async fn add(
     secret: SecretArguments,
     which: &ClusterArguments,
 ) -> Result<()> {
+    if name.trim().is_empty() || printable(&name) != name {
+        bail!(
+            "invalid user name \"{}\": it must not be empty or contain control characters",
+            printable(&name)
+        );
+    }
     let is_named = access_key.is_some();
     let access_key = access_key.unwrap_or_else(keys::access_key);
     let secret_key = secret.or_generated();
@@ -191,8 +197,12 @@ async fn list(which: &ClusterArguments) -> Result<()> {
     let owned = |key: &str| config.buckets.values().filter(|bucket| bucket.owner == key).count().to_string();
     let directory = directory(&config);
     let row = |user: &User| {
-        let state = if user.enabled { "enabled" } else { "disabled" };
         let holder = directory.holder_of(&user.access_key);
+        let state = match holder {
+            Some(holder) if holder.has_retired(&user.access_key) => "deleted",
+            _ if user.enabled => "enabled",
+            _ => "disabled",
+        };
         let kind = match holder {
             _ if user.root => "root",
             Some(holder) if holder.owner.is_none() => "IAM",
@@ -203,7 +213,8 @@ async fn list(which: &ClusterArguments) -> Result<()> {
         cells.map(str::to_owned).to_vec()
     };
     // Users of IAM may have no access key yet.
-    let without = directory.users().filter(|user| directory.keys_of(user).next().is_none());
+    let without =
+        directory.users().filter(|user| user.owner.is_none() && directory.keys_of(user).next().is_none());
     let without = without
         .map(|user| [user.entity.name.as_str(), "-", "-", "0", "IAM", "-"].map(str::to_owned).to_vec());
     let rows: Vec<_> = config.users.values().map(row).chain(without).collect();
@@ -253,7 +264,9 @@ async fn remove(access_key: &str, which: &ClusterArguments) -> Result<()> {
         let directory = directory(config);
         let holder = directory.holder_of(access_key).map(|user| user.entity.name.as_str());
         // An access key may be the name of another user, but for the case of its letters.
-        let is_its = |name: &&str| directory.user(name).is_ok_and(|user| user.keys.contains_key(access_key));
+        let is_its = |name: &&str| {
+            directory.user(name).is_ok_and(|user| user.key_records().any(|key| key == access_key))
+        };
         let Some(name) = holder.filter(is_its) else {
             let removed_users = vec![access_key.to_owned()];
             return Ok(IdentityChange { removed_users, ..IdentityChange::default() });
@@ -271,6 +284,7 @@ async fn rotate_secret(access_key: &str, secret: SecretArguments, which: &Cluste
     let metadata = connect(&which.section()?).await?;
     submit(&metadata, |config| {
         let before = find(config, access_key)?;
+        reject_retired(config, access_key)?;
         if before.secret_key == secret_key {
             bail!(
                 "{access_key} has this secret key already: give another one, or none to have one generated"
@@ -300,7 +314,9 @@ fn keep_with_cluster(which: &ClusterArguments, user: &User) -> Result<()> {
 fn print_keys(user: &User) {
     println!(
         "user {}\n  access key  {}\n  secret key  {}",
-        user.display_name, user.access_key, user.secret_key
+        printable(&user.display_name),
+        user.access_key,
+        user.secret_key
     );
 }
 
@@ -313,6 +329,9 @@ async fn set_enabled(which: &ClusterArguments, access_key: &str, enabled: bool) 
                 "the root user cannot be disabled; `tenfour admin user rotate-secret` revokes its secret key"
             );
         }
+        if enabled {
+            reject_retired(config, access_key)?;
+        }
         let directory = directory(config);
         let holder = directory.holder_of(access_key).filter(|_| !enabled);
         let is_meant = |user: &&User| {
@@ -324,6 +343,16 @@ async fn set_enabled(which: &ClusterArguments, access_key: &str, enabled: bool) 
         Ok(IdentityChange { put_users, ..IdentityChange::default() })
     })
     .await
+}
+
+fn reject_retired(config: &Config, access_key: &str) -> Result<()> {
+    if let Some(user) = directory(config).holder_of(access_key).filter(|user| user.has_retired(access_key)) {
+        bail!(
+            "the access key {access_key} was deleted and only identifies its user; create a new one with `aws iam create-access-key --user-name {}`",
+            user.entity.name
+        );
+    }
+    Ok(())
 }
 
 fn find<'a>(config: &'a Config, access_key: &str) -> Result<&'a User> {

@@ -19,9 +19,10 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
 pub struct Xml(String);
 
 impl Xml {
-    /// Nothing but a text.
+    /// Nothing but a text. Characters that XML does not allow are replaced: one of them in a stored description would break a whole listing.
     pub fn plain(text: &str) -> Self {
-        Self(escape(text).into_owned())
+        let is_forbidden = |character| matches!(character, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}');
+        Self(escape(text).replace(is_forbidden, "\u{fffd}"))
     }
 
     /// With an element that has a text.

@@ -121,5 +121,8 @@ pub(super) fn write_error(error: WriteError, has_signed_chunks: bool) -> S3Error
 
 /// A user, as answers name it.
 pub(super) fn owner(id: &str, display_name: &str) -> Owner {
-    Owner { id: Some(id.to_owned()), display_name: Some(display_name.to_owned()) }
+    Owner {
+        id: Some(id.to_owned()),
+        display_name: Some(tenfour_access::directory::printable(display_name).into_owned()),
+    }
 }

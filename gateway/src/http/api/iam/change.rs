@@ -108,6 +108,9 @@ fn said(changes: Changes, config: &Config, fresh: &Fresh) -> IdentityChange {
             KeyChange::Enable(enabled) => known().map(|user| User { enabled, ..user }),
             KeyChange::Name(display_name) => known().map(|user| User { display_name, ..user }),
             KeyChange::Remove => None,
+            KeyChange::Retire => {
+                known().map(|user| User { enabled: false, secret_key: fresh.secret_key.clone(), ..user })
+            }
         };
         match user {
             Some(user) => said.put_users.push(user),

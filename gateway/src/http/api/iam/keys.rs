@@ -63,7 +63,11 @@ fn own<'a>(view: &View<'a>) -> Result<&'a str, ApiError> {
 /// Whose key it is; [`with_last_use`] says the rest.
 pub(super) fn last_used(view: &View<'_>) -> Result<Xml, ApiError> {
     let key = view.required("AccessKeyId")?;
-    let user = view.directory.holder_of(key).map(|user| user.entity.name.as_str());
+    let user = view
+        .directory
+        .holder_of(key)
+        .filter(|user| !user.has_retired(key))
+        .map(|user| user.entity.name.as_str());
     if user.is_none() && !view.directory.root_keys().any(|known| known.access_key == key) {
         let text = format!("The Access Key with id {key} cannot be found.");
         return Err(ApiError::new("NoSuchEntity", 404, text));

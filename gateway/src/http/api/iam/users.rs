@@ -45,7 +45,15 @@ pub(super) fn update(view: &View<'_>) -> Changed {
 }
 
 pub(super) fn delete(view: &View<'_>) -> Changed {
-    Ok((view.directory.delete_user(view.required("UserName")?)?, Xml::default()))
+    let name = view.required("UserName")?;
+    let changes = view.directory.delete_user(name)?;
+    if let Some(owner) = &view.directory.user(name)?.owner
+        && view.config.buckets.values().any(|bucket| bucket.owner == *owner)
+    {
+        let text = "Cannot delete entity, must delete its buckets first. `tenfour admin user remove` transfers them to root.";
+        return Err(ApiError::new("DeleteConflict", 409, text));
+    }
+    Ok((changes, Xml::default()))
 }
 
 pub(super) fn tag(view: &View<'_>) -> Changed {
