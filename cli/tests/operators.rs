@@ -371,3 +371,16 @@ fn keys_are_managed_by_commands_and_a_wrong_master_key_is_told_of() {
     assert!(!status().contains(secret.trim()) && !up.log("gateway-1").contains(secret.trim()));
     up.stop();
 }
+
+#[test]
+fn retentions_and_lifecycle_days_end_on_time() {
+    let Some(python) = common::python_tool("python") else { return };
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &["--nodes", "1", "--lifecycle-day", "1s"]);
+    let mut script = Command::new(python);
+    script.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster_time.py"));
+    script.args([&up.endpoints[0], &up.credentials.access_key, &up.credentials.secret_key]);
+    let output = script.output().expect("python runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    up.stop();
+}

@@ -60,6 +60,17 @@ impl Backend for Gateway {
         Ok(self.metadata().refresh_config().await?)
     }
 
+    async fn admit_completion(&self, who: &dyn Authorise, key: &ObjectKey) -> Result<(), WriteError> {
+        let (headers, precondition) = Default::default();
+        self.admit(who, &Destination::Object { key: key.clone(), headers, precondition }, 0).await
+    }
+
+    async fn wait_for_time(&self, who: &dyn Authorise, key: &ObjectKey, at_ms: u64) -> bool {
+        let metadata = self.metadata();
+        let Ok(bucket) = who.check(&metadata.config()) else { return false };
+        metadata.wait_for_time(metadata.group_of(bucket.id, key), at_ms).await
+    }
+
     async fn put<S: Source>(
         &self,
         who: &dyn Authorise,

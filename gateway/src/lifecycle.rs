@@ -115,6 +115,10 @@ impl Keeper {
         // Closed with the gateway only.
         let Ok(_turn) = self.turns.acquire().await else { return Ok(()) };
         let now_ms = self.time(group).await?;
+        // The local clock only prompts an update, which the next poll sees.
+        if now_ms < midnight_before(crate::ops::now_ms(), self.day) {
+            self.gateway.metadata().refresh_time().await;
+        }
         if now_ms == 0 {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! The audit log: one line of JSON for each request, with who asked, from where, for what, and what was decided and done.
+//! The audit log: one line of JSON for each request and each further object that it touches, with who asked, from where, for what, and what was decided and done.
 //!
 //! A request writes its line into a queue in memory and goes on. One task takes what is there and hands it to the target, again and again until
 //! the target has it. When the queue is full, lines are dropped and counted; or, where that is wished, requests are refused before it is.
@@ -20,6 +20,7 @@ pub use record::Record;
 pub use syslog::{SyslogAddress, SyslogAddressError};
 
 use crate::events::{EventsConfigError, Token};
+use crate::ops::requester::Entry;
 use buckets::BucketLogs;
 use parking_lot::Mutex;
 use queue::Queue;
@@ -117,7 +118,7 @@ impl AuditLog {
     /// Writes to a target from now on. A file has to be there, or to be creatable; whoever else is away may come later.
     pub fn open(config: AuditConfig) -> Result<Self, AuditError> {
         let sink = Sink::open(config.target)?;
-        let queue = Arc::<Queue>::default();
+        let queue = Arc::new(Queue::new(config.on_failure == OnFailure::Refuse));
         let writer = tokio::spawn(Writer::new(sink, queue.clone()).run());
         let log = Log { queue, on_failure: config.on_failure, writer: Mutex::new(Some(writer)) };
         Ok(Self { log: Some(Arc::new(log)), ..Self::default() })
@@ -143,7 +144,26 @@ impl AuditLog {
         self.log.as_ref().is_none_or(|log| log.on_failure == OnFailure::Drop || log.queue.has_room())
     }
 
-    /// Logs a request.
+    /// Logs a request with one line for each of its entries. Only the first line counts the bytes.
+    pub fn write_entries(&self, request: &Record<'_>, entries: &[Entry]) {
+        if entries.is_empty() {
+            self.write(request);
+        }
+        for (index, entry) in entries.iter().enumerate() {
+            let base = match index {
+                0 => *request,
+                _ => Record { entry: index, version_id: None, bytes_in: None, bytes_out: 0, ..*request },
+            };
+            self.write(&Record {
+                verdict: Some(&entry.verdict),
+                version_id: entry.version_id.as_deref().or(base.version_id),
+                error: entry.error.as_deref().or(base.error),
+                ..base
+            });
+        }
+    }
+
+    /// Logs one line.
     pub fn write(&self, record: &Record<'_>) {
         if let Some(log) = &self.log {
             log.queue.push(&record.line(), record.is_turned_away);

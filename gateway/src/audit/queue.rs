@@ -13,6 +13,8 @@ const BYTES_FULL: usize = BYTES_MAX / 2;
 #[derive(Default)]
 pub(super) struct Queue {
     waiting: Mutex<Waiting>,
+    /// Lines of admitted requests are never dropped. The queue is bounded by admission instead: a multi-object delete alone has 1,000 lines.
+    is_lossless: bool,
     /// The writer waits for it.
     arrived: Notify,
     /// The target did not take what it was last given.
@@ -30,9 +32,17 @@ struct Waiting {
 }
 
 impl Queue {
+    pub(super) fn new(is_lossless: bool) -> Self {
+        Self { is_lossless, ..Self::default() }
+    }
+
     /// Keeps a line, with its end, if there is room. One that leaves room for others is kept only while requests are served.
     pub(super) fn push(&self, line: &str, leaves_room: bool) {
-        let most = if leaves_room { BYTES_FULL } else { BYTES_MAX };
+        let most = match (leaves_room, self.is_lossless) {
+            (true, _) => BYTES_FULL,
+            (false, true) => usize::MAX,
+            (false, false) => BYTES_MAX,
+        };
         let mut waiting = self.waiting.lock();
         if waiting.is_closed || waiting.text.len() + line.len() > most {
             self.dropped.fetch_add(1, Ordering::Relaxed);
@@ -95,6 +105,16 @@ mod tests {
         assert_eq!(queue.take().await.as_deref(), Some(&b"last\n"[..]));
         assert_eq!(queue.take().await, None);
         assert_eq!(queue.dropped.load(Ordering::Relaxed), 3);
+    }
+
+    #[test]
+    fn lossless_queue_keeps_every_line_of_admitted_requests() {
+        let queue = Queue::new(true);
+        let line = "x".repeat(BYTES_MAX / 4);
+        for _ in 0..6 {
+            queue.push(&line, false);
+        }
+        assert_eq!((queue.has_room(), queue.dropped.load(Ordering::Relaxed)), (false, 0));
     }
 
     #[tokio::test]

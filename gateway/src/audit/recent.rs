@@ -21,6 +21,8 @@ pub(super) struct Recent(Mutex<VecDeque<Kept>>);
 struct Kept {
     time_ms: u64,
     request_id: Box<str>,
+    entry: usize,
+    version_id: Option<Box<str>>,
     source: Option<IpAddr>,
     transport: Box<str>,
     access_key: Option<Box<str>>,
@@ -76,6 +78,8 @@ impl Kept {
         Self {
             time_ms: record.time_ms,
             request_id: record.request_id.into(),
+            entry: record.entry,
+            version_id: record.version_id.map(|id| cut(id, REMARK_MAX).into()),
             source: record.source,
             transport: record.transport.into(),
             access_key: record.access_key.map(Into::into),
@@ -95,6 +99,8 @@ impl Kept {
         Record {
             time_ms: self.time_ms,
             request_id: &self.request_id,
+            entry: self.entry,
+            version_id: self.version_id.as_deref(),
             source: self.source,
             transport: &self.transport,
             access_key: self.access_key.as_deref(),
@@ -120,6 +126,8 @@ mod tests {
         Record {
             time_ms: 0,
             request_id: "00AB",
+            entry: 0,
+            version_id: None,
             source: None,
             transport: "http",
             access_key: Some("ALICE"),

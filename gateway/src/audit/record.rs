@@ -5,6 +5,7 @@ use crate::ops::requester::Verdict;
 use serde::Serialize;
 use std::borrow::Cow;
 use std::net::IpAddr;
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 /// Longest text of a field, bytes: a key of 1,024 bytes fits as it is sent. Many syslog servers cut messages off at 8 KiB.
@@ -21,6 +22,8 @@ pub struct Record<'a> {
     pub time_ms: u64,
     /// The id that the client was told.
     pub request_id: &'a str,
+    /// Position among the lines of the request; the first is 0.
+    pub entry: usize,
     /// From which address, where it is known.
     pub source: Option<IpAddr>,
     /// What carried it: `http`, `http+verbs` when its body went by RDMA, or `rdma`.
@@ -29,6 +32,8 @@ pub struct Record<'a> {
     pub access_key: Option<&'a str>,
     /// What was decided.
     pub verdict: Option<&'a Verdict>,
+    /// The version of the resource, where it is known.
+    pub version_id: Option<&'a str>,
     /// The method of HTTP, or what was done over RDMA; empty where that is not known.
     pub method: &'a str,
     /// The path, with no query; empty over RDMA.
@@ -55,6 +60,8 @@ struct Line<'a> {
     time: String,
     request_id: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
+    entry: Option<NonZeroUsize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     source: Option<IpAddr>,
     transport: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -65,6 +72,8 @@ struct Line<'a> {
     action: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     resource: Option<Cow<'a, str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version_id: Option<Cow<'a, str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     decision: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -91,12 +100,14 @@ impl Record<'_> {
         let line = Line {
             time: iso_date(self.time_ms),
             request_id: self.request_id,
+            entry: NonZeroUsize::new(self.entry),
             source: self.source.map(|address| address.to_canonical()),
             transport: self.transport,
             principal: verdict.map(|verdict| verdict.principal.as_str()),
             access_key: self.access_key,
             action: verdict.map(|verdict| verdict.action.as_str()),
             resource: verdict.map(|verdict| cut(&verdict.resource, TEXT_MAX)),
+            version_id: self.version_id.map(|id| cut(id, REMARK_MAX)),
             decision: verdict.map(|verdict| if verdict.decision.is_allowed { "allow" } else { "deny" }),
             reason: verdict.map(|verdict| cut(&verdict.decision.reason, REMARK_MAX)),
             method: cut(self.method, METHOD_MAX),
@@ -139,6 +150,8 @@ mod tests {
         let record = Record {
             time_ms: 784_111_777_123,
             request_id: "00AB",
+            entry: 0,
+            version_id: None,
             source: Some("::ffff:10.0.0.9".parse().unwrap()),
             transport: "http",
             access_key: Some("ALICE"),
@@ -183,6 +196,8 @@ mod tests {
         let record = Record {
             time_ms: 0,
             request_id: "00AB",
+            entry: 0,
+            version_id: None,
             source: None,
             transport: "http",
             access_key: None,

@@ -1,7 +1,8 @@
 //! Removing objects and versions.
 
+use super::refusal::Refusal;
 use super::requester::Wants;
-use super::retention::bypassing;
+use super::retention::{bypassing, has_just_ended};
 use super::{Backend, OpError, actions, facts, now_ms};
 use crate::transfer::OpenBucket;
 use futures::StreamExt as _;
@@ -86,7 +87,13 @@ pub async fn one<B: Backend>(backend: &B, wants: &Wants, deletion: &Deletion) ->
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);
         deletion.command(bucket, deleted_ms)
     };
-    match backend.commit(&wants, &deletion.key, command).await? {
+    let mut done = backend.commit(&wants, &deletion.key, &command).await;
+    if matches!(done, Err(OpError::Locked))
+        && has_just_ended(backend, &wants, &deletion.key, deletion.version).await
+    {
+        done = backend.commit(&wants, &deletion.key, &command).await;
+    }
+    match done? {
         IndexDone::VersionDeleted { id, is_marker } => {
             Ok(Deleted { version_id: id.filter(|_| has_versions.into_inner()), is_marker })
         }
@@ -106,10 +113,16 @@ pub async fn many<B: Backend>(
             VersionRef::Null => "null".to_owned(),
             VersionRef::Id(id) => id.to_string(),
         });
-        let wants = wants.asking(actions, Some(deletion.key.as_str()));
+        let wants = wants.logged_separately(version.as_deref()).asking(actions, Some(deletion.key.as_str()));
         let wants = wants.knowing(facts::of_version(version.as_deref()));
         let backend = backend.clone();
-        async move { one(&backend, &wants, &deletion).await }
+        async move {
+            let outcome = one(&backend, &wants, &deletion).await;
+            if let (Err(error), Some(arrival)) = (&outcome, wants.who().arrival()) {
+                arrival.trail().fail(Refusal::from(error.clone()).code());
+            }
+            outcome
+        }
     });
     futures::stream::iter(deletes).buffered(DELETES_AT_ONCE).collect().await
 }

@@ -93,6 +93,23 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn config(&self) -> Arc<Config>;
     /// Buckets and users as they are now, linearizably.
     fn refresh_config(&self) -> impl Future<Output = Result<Arc<Config>, OpError>> + Send;
+    /// Rejects a new object under `key` if it would exceed an object quota. Its bytes were counted as they were uploaded.
+    fn admit_completion(
+        &self,
+        _who: &dyn Authorise,
+        _key: &ObjectKey,
+    ) -> impl Future<Output = Result<(), WriteError>> + Send {
+        std::future::ready(Ok(()))
+    }
+    /// Waits briefly for the cluster time in the metadata group of `key` to reach `at_ms`. Returns whether it did.
+    fn wait_for_time(
+        &self,
+        _who: &dyn Authorise,
+        _key: &ObjectKey,
+        _at_ms: u64,
+    ) -> impl Future<Output = bool> + Send {
+        std::future::ready(false)
+    }
     /// Stores an object or a part.
     fn put<S: Source>(
         &self,

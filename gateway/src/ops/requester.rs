@@ -5,16 +5,17 @@
 //! was signed with, so that a request signed with a secret that was replaced is refused as soon as the newer version is seen.
 
 mod laws;
+mod trail;
 mod wants;
 
 pub use laws::{POLICY, PUBLIC_ACCESS, PublicAccess};
+pub use trail::{Entry, Trail, Verdict};
 pub use wants::{Visitor, Wants};
 
 use super::dates::iso_date;
 use super::now_ms;
 use crate::sessions;
 use crate::transfer::AccessError;
-use parking_lot::Mutex;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock, OnceLock};
 use tenfour_access::{
@@ -51,27 +52,14 @@ pub struct Arrival {
     /// The id that it was given.
     pub id: Arc<str>,
     circumstances: Arc<OnceLock<Box<dyn Circumstances>>>,
-    verdict: Arc<Mutex<Option<Verdict>>>,
-}
-
-/// What was decided of a request.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Verdict {
-    /// Who asked, as policies name it.
-    pub principal: String,
-    /// What for, such as `s3:GetObject`.
-    pub action: String,
-    /// Of what, such as `arn:aws:s3:::bucket/key`.
-    pub resource: String,
-    /// Whether it may be done, and why.
-    pub decision: Decision,
+    trail: Arc<Trail>,
 }
 
 impl Arrival {
     /// A request from there, of this id.
     pub fn new(address: Option<IpAddr>, id: &str) -> Self {
         let id = id.into();
-        Self { address, is_tls: false, id, circumstances: Arc::default(), verdict: Arc::default() }
+        Self { address, is_tls: false, id, circumstances: Arc::default(), trail: Arc::default() }
     }
 
     /// The same, of a client that spoke TLS or did not.
@@ -84,31 +72,29 @@ impl Arrival {
         let _ = self.circumstances.set(Box::new(circumstances));
     }
 
-    /// Keeps what was decided last, or first refused.
+    /// Records a decision for the audit log.
     pub fn decided(&self, verdict: Verdict) {
-        let mut known = self.verdict.lock();
-        if known.as_ref().is_none_or(|known| known.decision.is_allowed) {
-            *known = Some(verdict);
-        }
+        self.trail.record(verdict);
     }
 
     /// What was decided, if anything was asked.
     pub fn verdict(&self) -> Option<Verdict> {
-        self.verdict.lock().clone()
+        self.trail.first().map(|entry| entry.verdict)
+    }
+
+    /// All decisions so far.
+    pub fn trail(&self) -> &Trail {
+        &self.trail
     }
 
     /// The same, for a question of which the audit log is not told.
     fn aside(&self) -> Self {
-        Self { verdict: Arc::default(), ..self.clone() }
+        Self { trail: Arc::default(), ..self.clone() }
     }
 
     /// The same request is decided again with each newer version that turns up, mostly alike.
     fn knows(&self, action: &str, resource: &str, decision: &Decision) -> bool {
-        let known = self.verdict.lock();
-        known.as_ref().is_some_and(|known| {
-            !known.decision.is_allowed
-                || (known.decision == *decision && known.action == action && known.resource == resource)
-        })
+        self.trail.contains(action, resource, decision)
     }
 }
 
@@ -195,6 +181,11 @@ impl Requester {
     /// The same, for a question of which the audit log is not told.
     pub fn aside(&self) -> Self {
         Self { arrival: self.arrival.as_ref().map(Arrival::aside), ..self.clone() }
+    }
+
+    /// How the request arrived, if that is known.
+    pub fn arrival(&self) -> Option<&Arrival> {
+        self.arrival.as_ref()
     }
 
     /// The secret that the request was signed with.

@@ -2,11 +2,12 @@
 
 use super::actions::BYPASS_GOVERNANCE;
 use super::refusal::Refusal;
-use super::requester::Wants;
-use super::{Backend, OpError, attributes, now_ms};
-use crate::transfer::{AccessError, Authorise as _};
+use super::requester::{Visitor, Wants};
+use super::{Backend, OpError, amend, attributes, now_ms, reading};
+use crate::transfer::{AccessError, Authorise as _, Wanted};
 use tenfour_metadata::api::Config;
-use tenfour_types::{Headers, Retention};
+use tenfour_metadata::api::index::AttributeChange;
+use tenfour_types::{Headers, ObjectKey, Retention, RetentionMode, VersionRef};
 
 /// Refuses headers that ask for a lock which the new version cannot have.
 pub async fn admit<B: Backend>(backend: &B, wants: &Wants, headers: &Headers) -> Result<(), Refusal> {
@@ -36,6 +37,53 @@ pub fn bypassing<B: Backend>(backend: &B, wants: &Wants, is_wanted: bool) -> (Wa
         return (wants.also(BYPASS_GOVERNANCE), true);
     }
     (wants.clone(), false)
+}
+
+/// Sets or removes the retention of a version. `bypass` is the request's `x-amz-bypass-governance-retention`.
+pub async fn set<B: Backend>(
+    backend: &B,
+    wants: &Wants,
+    key: &ObjectKey,
+    mut version: Option<VersionRef>,
+    retention: Option<Retention>,
+    bypass: bool,
+) -> Result<(), OpError> {
+    let (wants, bypass_governance) = bypassing(backend, wants, bypass);
+    // The metadata service accepts any stricter retention. COMPLIANCE takes away the bypass for good, so S3 requires the bypass for it.
+    if !bypass_governance && retention.is_some_and(|new| new.mode == RetentionMode::Compliance) {
+        let found = reading::open(backend, &wants, key, version, Wanted::Head).await?;
+        let is_governed = |old: Retention| old.mode == RetentionMode::Governance && old.until_ms > now_ms();
+        if found.attributes.retention.is_some_and(is_governed) {
+            return Err(OpError::Locked);
+        }
+        // Change the version that was checked, even if a PUT replaces it meanwhile.
+        version = Some(VersionRef::Id(found.attributes.id));
+    }
+    let change = AttributeChange::Retention { retention, bypass_governance };
+    let attempt = || amend::version(backend, &wants, key, version, change.clone());
+    match attempt().await {
+        Err(OpError::Locked) if has_just_ended(backend, &wants, key, version).await => {
+            attempt().await.map(drop)
+        }
+        result => result.map(drop),
+    }
+}
+
+/// Whether a request that was rejected as locked is worth a retry: the retention has ended by the local clock, and the cluster time, which
+/// lags behind, has now been brought up to its end.
+pub(super) async fn has_just_ended<B: Backend>(
+    backend: &B,
+    wants: &Wants,
+    key: &ObjectKey,
+    version: Option<VersionRef>,
+) -> bool {
+    let visitor = Visitor(wants);
+    let found = backend.get(&visitor, key, version, Wanted::Head).await;
+    let retention = found.ok().and_then(|found| found.attributes.retention);
+    match retention.filter(|retention| retention.until_ms <= now_ms()) {
+        Some(retention) => backend.wait_for_time(&visitor, key, retention.until_ms).await,
+        None => false,
+    }
 }
 
 /// Refuses a retention that has ended. It frees nothing to be wrong here: what is locked now is decided by the cluster's time.

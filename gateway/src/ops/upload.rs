@@ -163,7 +163,11 @@ pub async fn complete<B: Backend>(
     in_order(&completion.parts)?;
     let wants = &wants.storing(EventKind::Complete);
     let manifest = match all_parts(backend, wants, key, upload).await {
-        Ok((view, stored)) => assemble(&view, &stored, completion)?,
+        Ok((view, stored)) => {
+            let manifest = assemble(&view, &stored, completion)?;
+            backend.admit_completion(wants, key).await?;
+            manifest
+        }
         // Completed before, perhaps: the state machine knows, and answers as it did then.
         Err(OpError::NoSuchUpload) => unknown(upload, completion),
         Err(error) => return Err(error),

@@ -174,6 +174,8 @@ impl<B: Backend> Context<B> {
             transport: "rdma",
             access_key: Some(&self.requester.access_key),
             verdict: verdict.as_ref(),
+            entry: 0,
+            version_id: None,
             method: about.method,
             path: &about.path,
             status: result.is_ok().then_some(200),

@@ -506,6 +506,8 @@ pub enum ClusterQuery {
     BackupSeries,
     /// Which replicas have which index group.
     Locations,
+    /// Asks the leader to commit the cluster time now, ahead of its regular interval. The time still comes from the nodes' clocks.
+    RefreshTime,
 }
 
 /// The answer to a [`ClusterQuery`].
@@ -552,6 +554,8 @@ pub enum ClusterAnswer {
     BackupSeries(BackupSeries),
     /// To `Locations`; `None`: every replica has every group.
     Locations(Option<Locations>),
+    /// To `RefreshTime`: the request was noted, and the commit follows.
+    TimeRequested,
 }
 
 /// What an operator says of how fast slots move when nothing is lost.

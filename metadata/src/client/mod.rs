@@ -17,6 +17,7 @@ mod quota;
 mod replicas;
 mod route;
 pub mod status;
+mod time;
 
 pub use export::{Export, Reached};
 pub use join::{JoinError, Welcome, ask_to_join};

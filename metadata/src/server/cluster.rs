@@ -26,7 +26,7 @@ use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_types::figures::DiskFigures;
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{ConfigVersion, Epoch, LeaseId, NodeId, TargetId};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// Group 0 at one log index.
 pub(super) struct View {
@@ -82,6 +82,8 @@ pub(super) struct Cluster {
     pub(super) rate: Mutex<RepairRate>,
     suspect_after: Duration,
     pub(super) levels: Levels,
+    /// Signalled on the leader by [`ClusterQuery::RefreshTime`].
+    pub(super) time_requested: Notify,
 }
 
 impl Cluster {
@@ -89,7 +91,18 @@ impl Cluster {
         let (versions, heard) = (watch::Sender::default(), Mutex::default());
         let (holders, rate, levels) = (Mutex::default(), Mutex::default(), Levels::default());
         let (view, history) = (Mutex::new(None), Mutex::default());
-        Self { machine, view, history, versions, heard, holders, rate, suspect_after, levels }
+        Self {
+            machine,
+            view,
+            history,
+            versions,
+            heard,
+            holders,
+            rate,
+            suspect_after,
+            levels,
+            time_requested: Notify::new(),
+        }
     }
 
     /// The answer to a query on a view of the table.
@@ -139,6 +152,10 @@ impl Cluster {
             }
             ClusterQuery::Splits => ClusterAnswer::Splits(view.splits.clone()),
             ClusterQuery::Locations => ClusterAnswer::Locations(view.locations.clone()),
+            ClusterQuery::RefreshTime => {
+                self.time_requested.notify_one();
+                ClusterAnswer::TimeRequested
+            }
             ClusterQuery::Rebalancing => {
                 let bytes_per_second = self.rate.lock().per_second();
                 ClusterAnswer::Rebalancing(Rebalancing { pace: view.pace, bytes_per_second })

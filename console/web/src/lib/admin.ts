@@ -82,6 +82,7 @@ export interface Traffic {
 export interface Line {
   time: string;
   request_id: string;
+  entry?: number;
   source?: string | null;
   principal?: string | null;
   access_key?: string | null;

@@ -11,6 +11,7 @@ const EVERY_MS = 3000;
 const whoOf = (line: Line): string =>
   line.principal?.replace(/^arn:aws:[a-z]+::\d+:/, "") ?? line.access_key ?? "nobody known";
 const whatOf = (line: Line): string => line.action ?? line.method ?? "";
+const idOf = (line: Line): string => `${line.request_id}/${line.entry ?? 0}`;
 const whereOf = (line: Line): string => line.resource?.replace(/^arn:aws:s3:::/, "") ?? line.path ?? "";
 
 export function Requests() {
@@ -66,14 +67,14 @@ export function Requests() {
             </thead>
             <tbody>
               {found.map((line) => (
-                <Fragment key={line.request_id}>
+                <Fragment key={idOf(line)}>
                   <tr>
                     <td>
                       <button
                         type="button"
                         class="link"
-                        aria-expanded={open === line.request_id}
-                        onClick={() => setOpen(open === line.request_id ? undefined : line.request_id)}
+                        aria-expanded={open === idOf(line)}
+                        onClick={() => setOpen(open === idOf(line) ? undefined : idOf(line))}
                       >
                         {clock(new Date(line.time))}
                       </button>
@@ -86,7 +87,7 @@ export function Requests() {
                     </td>
                     <td class="number aside">{latency((line.duration_ms ?? 0) / 1000)}</td>
                   </tr>
-                  {open === line.request_id && (
+                  {open === idOf(line) && (
                     <tr class="details">
                       <td colSpan={6}>
                         <Details line={line} />

@@ -194,14 +194,17 @@ impl Seen {
         let answer = self.answer.as_ref();
         let transport = text(answer.and_then(|answer| answer.transport.as_ref())).unwrap_or_default();
         let transport = transport.split(';').next().unwrap_or_default();
-        let verdict = self.arrival.verdict();
-        self.audit.write(&Record {
+        let version_id = text(answer.and_then(|answer| answer.version_id.as_ref()));
+        let user_agent = text(self.request.user_agent.as_ref());
+        let record = Record {
+            entry: 0,
             time_ms: self.time_ms,
             request_id: &self.arrival.id,
             source: self.arrival.address,
             transport: if transport.is_empty() { "http" } else { transport },
             access_key: answer.and_then(|answer| answer.access_key.as_deref()),
-            verdict: verdict.as_ref(),
+            verdict: None,
+            version_id: version_id.as_deref(),
             method: self.request.method.as_str(),
             path: self.request.uri.path(),
             status: answer.map(|answer| answer.status),
@@ -209,9 +212,10 @@ impl Seen {
             bytes_in: self.request.bytes.filter(|_| self.intake.is_drained()),
             bytes_out: self.sent,
             duration: self.begun.elapsed(),
-            user_agent: text(self.request.user_agent.as_ref()).as_deref(),
+            user_agent: user_agent.as_deref(),
             is_turned_away: answer.is_some_and(|answer| answer.is_turned_away),
-        });
+        };
+        self.audit.write_entries(&record, &self.arrival.trail().entries());
     }
 
     fn log(&self, log: &BucketLog) {
@@ -325,9 +329,17 @@ fn without_secrets(url: &str, public_key: Option<&str>) -> String {
             return false;
         }
         let name = name.to_ascii_lowercase();
-        ["signature", "security-token", "rdma-token", "customer-key", "x-amz-credential", "awsaccesskeyid"]
-            .iter()
-            .any(|secret| name.contains(secret))
+        [
+            "signature",
+            "security-token",
+            "webidentitytoken",
+            "rdma-token",
+            "customer-key",
+            "x-amz-credential",
+            "awsaccesskeyid",
+        ]
+        .iter()
+        .any(|secret| name.contains(secret))
     };
     let shown = query.split('&').zip(pairs(query)).map(|(pair, (name, value))| {
         if value.is_empty() || !is_secret(&name, value) {

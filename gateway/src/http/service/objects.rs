@@ -232,6 +232,7 @@ pub(super) fn origin<T>(request: &S3Request<T>, source: &CopySource) -> S3Result
     let owner = header(request, "x-amz-source-expected-bucket-owner");
     let actions = actions::of("GetObject", version_id.is_some()).unwrap_or_default();
     let wants = requester(request)?.wants(bucket_name(bucket).map_err(s3)?, owner);
+    let wants = wants.logged_separately(version_id.as_deref());
     Ok(Origin {
         wants: wants.asking(actions, Some(key)).knowing(facts::of_version(version_id.as_deref())),
         key: translate::key(key).map_err(s3)?,

@@ -88,12 +88,10 @@ impl<B: Backend> Operations<B> {
         };
         retention::must_lock(&self.backend, &wants).await.map_err(s3)?;
         let retention = retention.map_err(s3)?;
-        let (wants, bypass_governance) =
-            retention::bypassing(&self.backend, &wants, input.bypass_governance_retention == Some(true));
-        let change = AttributeChange::Retention { retention, bypass_governance };
+        let bypass = input.bypass_governance_retention == Some(true);
         let key = translate::key(&input.key).map_err(s3)?;
         let version = translate::version(input.version_id.as_deref()).map_err(s3)?;
-        amend::version(&self.backend, &wants, &key, version, change).await.map_err(s3)?;
+        retention::set(&self.backend, &wants, &key, version, retention, bypass).await.map_err(s3)?;
         Ok(S3Response::new(PutObjectRetentionOutput::default()))
     }
 

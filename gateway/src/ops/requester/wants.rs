@@ -69,6 +69,15 @@ impl Wants {
         Self { who: self.who.by(arrival), ..self }
     }
 
+    /// The same, for another object of the request, which gets its own line in the audit log.
+    pub fn logged_separately(&self, version_id: Option<&str>) -> Self {
+        let mut wants = self.clone();
+        if let Some(arrival) = &mut wants.who.arrival {
+            arrival.trail = arrival.trail.branch(version_id);
+        }
+        wants
+    }
+
     /// The same, when an object that it stores comes about in another way than by a PUT.
     pub fn storing(&self, how: EventKind) -> Self {
         Self { stores: how, ..self.clone() }

@@ -1,5 +1,6 @@
 //! The cluster's time, by which object lock and lifecycle go: the leader of group 0 has it committed about twice a minute, and fences carry it into the
-//! index groups. It is kept only while a bucket needs it, or an encryption key that is to be deleted.
+//! index groups. It is kept only while a bucket needs it, or an encryption key that is to be deleted. A gateway that needs a later time, because a
+//! retention or a lifecycle day has just ended, requests an extra commit (`ClusterQuery::RefreshTime`).
 //!
 //! Nodes tell their clocks with their heartbeats. The time is what more than half of all nodes have reached, so no machine alone sets it forward, and it
 //! stands still while half of them are silent. It never goes back. Each replica watches how it goes: what it saw go on while it ran goes no faster than
@@ -22,9 +23,12 @@ use std::time::{Duration, Instant};
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_types::level::CLUSTER_COMMANDS;
 use tenfour_types::{LogLimiter, NodeId, Scaled};
+use tokio::time::sleep_until;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const TOLD_EVERY: Duration = Duration::from_secs(30);
+/// Minimum interval between commits on request: each one costs a fence in every index group.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(250);
 /// While a replica watches, the time goes no faster than so many times the replica's own clock: fast enough to make up for clocks that were behind.
 const FASTEST: u32 = 2;
 /// The beginning of 2025, milliseconds since 1970: a clock that shows less was not set.
@@ -39,12 +43,24 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
     let (mut course, mut told) = (Course::default(), LogLimiter::default());
     let mut ticks = tokio::time::interval(LOOK_EVERY.scaled());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut next_request = tokio::time::Instant::now();
     loop {
-        ticks.tick().await;
+        let requested = async {
+            sleep_until(next_request).await;
+            core.cluster.time_requested.notified().await;
+        };
+        let is_requested = tokio::select! {
+            biased;
+            () = requested => true,
+            _ = ticks.tick() => false,
+        };
+        if is_requested {
+            next_request = tokio::time::Instant::now() + REQUEST_INTERVAL;
+        }
         let Ok(view) = core.cluster.local() else { continue };
         let now = Instant::now();
         course.see(view.overview.time_ms, now);
-        if !core.leads(0) || !course.is_due(now) || !is_needed(&view.config) {
+        if !core.leads(0) || !(is_requested || course.is_due(now)) || !is_needed(&view.config) {
             continue;
         }
         let reached = reached_by_most(&view.map, &core.cluster.heard.lock(), now, core.patience.down);

@@ -1,0 +1,99 @@
+//! The authorization decisions of one request, kept for the audit log.
+
+use parking_lot::Mutex;
+use std::sync::Arc;
+use tenfour_access::Decision;
+
+/// One authorization decision.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Verdict {
+    /// Who asked, as policies name it.
+    pub principal: String,
+    /// What for, such as `s3:GetObject`.
+    pub action: String,
+    /// Of what, such as `arn:aws:s3:::bucket/key`.
+    pub resource: String,
+    /// Whether it may be done, and why.
+    pub decision: Decision,
+}
+
+/// What the audit log records about one resource of a request.
+#[derive(Clone, Debug)]
+pub struct Entry {
+    /// The first denial, or else the operation's own action, which is decided before any additional ones.
+    pub verdict: Verdict,
+    /// The version that the request named for this resource.
+    pub version_id: Option<String>,
+    /// The error code, if this resource failed independently of the response.
+    pub error: Option<String>,
+}
+
+/// The decisions about a request's target, and about the other objects that it touches.
+#[derive(Default)]
+pub struct Trail(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// The latest verdict for each action and resource, in the order in which they were first decided.
+    verdicts: Vec<Verdict>,
+    version_id: Option<String>,
+    error: Option<String>,
+    others: Vec<Arc<Trail>>,
+}
+
+impl Trail {
+    /// Records a decision. It replaces an earlier one on the same question, which was made with an older configuration.
+    pub fn record(&self, verdict: Verdict) {
+        let verdicts = &mut self.0.lock().verdicts;
+        // A verdict without an action is a denial from before any action was evaluated.
+        verdicts.retain(|known| !known.action.is_empty());
+        let is_same =
+            |known: &&mut Verdict| known.action == verdict.action && known.resource == verdict.resource;
+        match verdicts.iter_mut().find(is_same) {
+            Some(known) => *known = verdict,
+            None => verdicts.push(verdict),
+        }
+    }
+
+    /// Whether recording this decision would change nothing.
+    pub(super) fn contains(&self, action: &str, resource: &str, decision: &Decision) -> bool {
+        let verdicts = &self.0.lock().verdicts;
+        verdicts.iter().all(|known| !known.action.is_empty())
+            && verdicts.iter().any(|known| {
+                known.decision == *decision && known.action == action && known.resource == resource
+            })
+    }
+
+    /// Starts the trail of another object: the source of a copy, or one key of a multi-object delete.
+    pub(super) fn branch(&self, version_id: Option<&str>) -> Arc<Self> {
+        let state = State { version_id: version_id.map(str::to_owned), ..State::default() };
+        let branch = Arc::new(Self(Mutex::new(state)));
+        self.0.lock().others.push(branch.clone());
+        branch
+    }
+
+    /// Records that the operation on this object failed with an S3 error code.
+    pub fn fail(&self, code: &str) {
+        self.0.lock().error = Some(code.to_owned());
+    }
+
+    /// The first of [`Trail::entries`].
+    pub fn first(&self) -> Option<Entry> {
+        let state = self.0.lock();
+        state.entry().or_else(|| state.others.iter().find_map(|other| other.first()))
+    }
+
+    /// One entry for each resource that was decided on, starting with the request's own target.
+    pub fn entries(&self) -> Vec<Entry> {
+        let state = self.0.lock();
+        state.entry().into_iter().chain(state.others.iter().filter_map(|other| other.first())).collect()
+    }
+}
+
+impl State {
+    fn entry(&self) -> Option<Entry> {
+        let denied = self.verdicts.iter().find(|verdict| !verdict.decision.is_allowed);
+        let verdict = denied.or(self.verdicts.first())?.clone();
+        Some(Entry { verdict, version_id: self.version_id.clone(), error: self.error.clone() })
+    }
+}

@@ -1,0 +1,109 @@
+//! The audit log names every object that a request touches, under the operation's own action.
+
+use crate::support::client::Call;
+use crate::support::model::Model;
+use crate::support::{ALICE, BOB, World};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use md5::{Digest as _, Md5};
+use serde_json::{Value, json};
+use std::time::{Duration, Instant};
+use tenfour_gateway::audit::AuditLog;
+use tenfour_gateway::http::HttpConfig;
+
+struct Audited {
+    world: World,
+    audit: AuditLog,
+}
+
+impl Audited {
+    async fn start() -> Self {
+        let model = Model::default();
+        model.add_user(ALICE.0, ALICE.1, false);
+        model.add_user(BOB.0, BOB.1, false);
+        let audit = AuditLog::default().remembering();
+        let world = World::over(model, HttpConfig { audit: audit.clone(), ..HttpConfig::default() }).await;
+        let audited = Self { world, audit };
+        audited.lines(with_body("PUT", "/photos", ""), 1).await;
+        audited
+    }
+
+    /// Sends a request and waits for its `count` lines.
+    async fn lines(&self, call: Call, count: usize) -> Vec<Value> {
+        let response = call.send(self.world.address).await;
+        let id = response.headers["x-amz-request-id"].to_str().unwrap();
+        let started = Instant::now();
+        loop {
+            let lines = self.audit.recent(1000).unwrap();
+            let lines = lines.iter().rev().map(|line| serde_json::from_str::<Value>(line).unwrap());
+            let lines: Vec<Value> = lines.filter(|line| line["request_id"] == id).collect();
+            if lines.len() == count {
+                return lines;
+            }
+            assert!(started.elapsed() < Duration::from_secs(20), "{lines:?}");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+}
+
+fn with_body(method: &'static str, path: &str, body: &str) -> Call {
+    Call::new(method, path, ALICE)
+        .header("content-length", &body.len().to_string())
+        .header("content-md5", &STANDARD.encode(Md5::digest(body)))
+        .body(body.to_owned())
+}
+
+fn summary(lines: &[Value]) -> Vec<String> {
+    let summary = |line: &Value| {
+        let fields = ["action", "resource", "decision", "version_id", "error"];
+        let values: Vec<&str> = fields.iter().filter_map(|field| line[*field].as_str()).collect();
+        values.join(" ").replace("arn:aws:s3:::", "")
+    };
+    lines.iter().map(summary).collect()
+}
+
+#[tokio::test]
+async fn additional_permissions_do_not_replace_the_action() {
+    let audited = Audited::start().await;
+    let tagged = with_body("PUT", "/photos/a", "x").header("x-amz-tagging", "a=b");
+    assert_eq!(summary(&audited.lines(tagged, 1).await), ["s3:PutObject photos/a allow"]);
+    let missing = Call::new("GET", "/photos/missing", ALICE);
+    assert_eq!(summary(&audited.lines(missing, 1).await), ["s3:GetObject photos/missing allow NoSuchKey"]);
+    let bypassing =
+        Call::new("DELETE", "/photos/a", ALICE).header("x-amz-bypass-governance-retention", "true");
+    assert_eq!(summary(&audited.lines(bypassing, 1).await), ["s3:DeleteObject photos/a allow"]);
+    audited.world.stop().await;
+}
+
+#[tokio::test]
+async fn copy_logs_its_source() {
+    let audited = Audited::start().await;
+    audited.lines(with_body("PUT", "/photos/a", "x"), 1).await;
+    audited.lines(Call::new("PUT", "/bobs", BOB).header("content-length", "0"), 1).await;
+    let copy = |source| Call::new("PUT", "/photos/b", ALICE).header("x-amz-copy-source", source);
+    let lines = audited.lines(copy("photos/a"), 2).await;
+    assert_eq!(summary(&lines), ["s3:PutObject photos/b allow", "s3:GetObject photos/a allow"]);
+    assert_eq!((&lines[0]["entry"], &lines[1]["entry"]), (&Value::Null, &json!(1)));
+    assert!(lines[0]["bytes_out"] != 0 && lines[1]["bytes_out"] == 0, "bytes are counted once");
+    let lines = audited.lines(copy("bobs/secret"), 2).await;
+    assert_eq!(summary(&lines)[1], "s3:GetObject bobs/secret deny AccessDenied");
+    audited.world.stop().await;
+}
+
+#[tokio::test]
+async fn multi_object_delete_logs_each_key_with_its_outcome() {
+    let audited = Audited::start().await;
+    let deny = json!({ "Effect": "Deny", "Principal": "*", "Action": "s3:DeleteObject", "Resource": "arn:aws:s3:::photos/kept" });
+    let policy = json!({ "Version": "2012-10-17", "Statement": [deny] }).to_string();
+    assert_eq!(audited.lines(with_body("PUT", "/photos?policy", &policy), 1).await[0]["error"], Value::Null);
+    let body = "<Delete><Object><Key>a</Key></Object><Object><Key>kept</Key></Object>\
+                <Object><Key>b</Key><VersionId>null</VersionId></Object></Delete>";
+    let lines = audited.lines(with_body("POST", "/photos?delete", body), 3).await;
+    let expected = [
+        "s3:DeleteObject photos/a allow",
+        "s3:DeleteObject photos/kept deny AccessDenied",
+        "s3:DeleteObjectVersion photos/b allow null",
+    ];
+    assert_eq!(summary(&lines), expected);
+    audited.world.stop().await;
+}

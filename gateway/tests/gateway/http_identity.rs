@@ -1,0 +1,43 @@
+//! Key rotation, user quotas, retention changes, names and STS queries over a real cluster, as boto3 sees them.
+
+use crate::support::front::serve;
+use crate::support::harness::Cluster;
+use crate::support::scripts;
+use tenfour_metadata::api::cluster::{IdentityChange, Quota};
+use tenfour_metadata::api::{ClusterCommand, User};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn users_keep_their_limits_and_locks_need_the_bypass() {
+    if !scripts::python_has("awscli, boto3, rsa") {
+        return;
+    }
+    let cluster = Cluster::start(14, 1).await;
+    let gateway = cluster.gateway().await;
+    let (address, serving) = serve(&gateway).await;
+    let user = |(key, name): (&str, &str)| User {
+        access_key: key.to_owned(),
+        secret_key: "owner-secret".to_owned(),
+        display_name: name.to_owned(),
+        enabled: true,
+        root: false,
+    };
+    let quota = |(key, text): (&str, &str)| (Quota::of_user(key), Some(text.to_owned()));
+    let change = IdentityChange {
+        revision: gateway.metadata().refresh_config().await.unwrap().identities.revision,
+        put_users: [("TEAM", "team"), ("FEW", "few"), ("ODD", "ann\x1b[31m")].map(user).into(),
+        documents: [("TEAM", "bytes=1000"), ("FEW", "objects=1")].map(quota).into(),
+        ..IdentityChange::default()
+    };
+    cluster.command(ClusterCommand::ChangeIdentities { change }).await;
+    // Quotas of users apply once the usage has been counted.
+    let bucket = gateway.metadata().config().buckets.values().next().unwrap().id;
+    let counted = async {
+        while gateway.metadata().usage(&[bucket]).await.unwrap().is_none() {
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(60), counted).await.unwrap();
+    scripts::run("s3_identity.py", &[&format!("http://{address}"), "root", "secret"]).await;
+    serving.abort();
+    gateway.shutdown().await;
+}
