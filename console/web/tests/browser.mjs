@@ -11,6 +11,7 @@ import { join } from "node:path";
 import { argv, exit } from "node:process";
 import axe from "axe-core";
 import { browse, KEYS, start } from "./browser/cluster.mjs";
+import { objectSteps } from "./browser/objects.mjs";
 
 const STEP_MS = 40_000;
 const [program, pictures] = argv.slice(2);
@@ -202,6 +203,7 @@ const steps = {
     await alice.getByText("is not taken any more").waitFor();
     await alice.context().close();
   },
+  ...objectSteps(page, cluster),
   "nothing was loaded from elsewhere, and no script of a user ran": async () => {
     deepEqual(faults, []);
   },

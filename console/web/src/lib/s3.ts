@@ -2,8 +2,8 @@
 
 import { sha256 } from "@noble/hashes/sha2.js";
 import { s3 } from "./call.ts";
-import { base64, decoded, encode, escaped, isReachable, pathOf, utf8 } from "./encode.ts";
-import { Refusal, refusalOf } from "./refusal.ts";
+import { base64, decoded, escaped, isReachable, utf8 } from "./encode.ts";
+import { Refusal } from "./refusal.ts";
 import { parsed, type Tree } from "./xml.ts";
 
 export interface Bucket {
@@ -183,19 +183,9 @@ export async function removeFolder(bucket: string, prefix: string, told: (gone: 
   }
 }
 
-/** Makes an older version the current one, by a copy of it. */
-export async function restore(bucket: string, { key, version, isMarker }: Entry): Promise<void> {
-  if (isMarker) return remove(bucket, [{ key, version }]);
-  const source = `${pathOf(bucket, key)}?versionId=${encode(version ?? "")}`;
-  const answer = await s3({ method: "PUT", bucket, key, headers: { "x-amz-copy-source": source } });
-  const text = await answer.text();
-  // A copy that takes long is answered before it is done.
-  if (parsed(text).name === "Error") throw refusalOf(500, text);
-}
-
-export async function tags(bucket: string, key?: string): Promise<[string, string][]> {
+export async function tags(bucket: string, key?: string, versionId?: string): Promise<[string, string][]> {
   try {
-    const answer = await xml({ bucket, ...(key !== undefined && { key }), query: { tagging: "" } });
+    const answer = await xml({ bucket, ...(key !== undefined && { key }), query: { tagging: "", versionId } });
     const found = answer.child("TagSet").children("Tag");
     return found.map((tag) => [tag.text("Key"), tag.text("Value")]);
   } catch (error) {
@@ -204,8 +194,13 @@ export async function tags(bucket: string, key?: string): Promise<[string, strin
   }
 }
 
-export async function setTags(bucket: string, key: string | undefined, all: [string, string][]): Promise<void> {
-  const target = { bucket, ...(key !== undefined && { key }), query: { tagging: "" } };
+export async function setTags(
+  bucket: string,
+  key: string | undefined,
+  all: [string, string][],
+  versionId?: string,
+): Promise<void> {
+  const target = { bucket, ...(key !== undefined && { key }), query: { tagging: "", ...(versionId && { versionId }) } };
   if (!all.length) {
     await s3({ ...target, method: "DELETE" });
     return;

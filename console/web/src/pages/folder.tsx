@@ -24,7 +24,7 @@ export function Folder({ of }: PageProps) {
   const folder = of.prefix ?? "";
   const [sought, setSought] = useState("");
   const [hasVersions, setVersions] = useState(false);
-  const [picked, setPicked] = useState(new Map<string, Entry>());
+  const [picked, setPicked] = useState(new Set<string>());
   const [asked, setAsked] = useState<Asked>();
   const prefix = folder + useSettled(sought);
   // Files that arrive one after the other do not have the list read again for each of them.
@@ -38,14 +38,14 @@ export function Folder({ of }: PageProps) {
   }, [news, pages.reload]);
   useEffect(() => {
     setSought("");
-    setPicked(new Map());
+    setPicked(new Set());
   }, [bucket, folder]);
 
   // The folder itself may be there as an empty object.
   const items = pages.items.filter((entry) => entry.key !== folder || entry.version);
   const pick = (entry: Entry, isPicked: boolean) => {
-    const next = new Map(picked);
-    isPicked ? next.set(idOf(entry), entry) : next.delete(idOf(entry));
+    const next = new Set(picked);
+    isPicked ? next.add(idOf(entry)) : next.delete(idOf(entry));
     setPicked(next);
   };
   const isAll = items.length > 0 && items.every((entry) => picked.has(idOf(entry)));
@@ -55,10 +55,15 @@ export function Folder({ of }: PageProps) {
     say(`${counted(files.length, "file")} on the way to ${bucket}/${folder}`);
   };
   const finished = () => {
-    setPicked(new Map());
+    setPicked(new Set());
     pages.reload();
   };
-  const entries = [...picked.values()];
+  // Actions apply only to what is shown. Entries that a filter, another page or another view hides are deselected.
+  const entries = items.filter((entry) => picked.has(idOf(entry)));
+  useEffect(() => {
+    const shown = new Set(pages.value?.items.map(idOf));
+    if (pages.value) setPicked((before) => new Set([...before].filter((id) => shown.has(id))));
+  }, [pages.value]);
   return (
     <DropArea place={`${bucket}/${folder}`} onFiles={upload}>
       <Path bucket={bucket} inside={folder ? folder.replace(/[^/]*\/$/, "") : undefined} />
@@ -85,9 +90,9 @@ export function Folder({ of }: PageProps) {
           Older versions and deleted files
         </label>
       </div>
-      {picked.size > 0 && (
+      {entries.length > 0 && (
         <section class="picked" aria-label="What is selected">
-          <span role="status">{picked.size} selected</span>
+          <span role="status">{entries.length} selected</span>
           {!hasVersions && (
             <button type="button" onClick={() => setAsked("share")}>
               Share
@@ -101,7 +106,7 @@ export function Folder({ of }: PageProps) {
           <button type="button" class="danger" onClick={() => setAsked("delete")}>
             Delete
           </button>
-          <button type="button" class="plain" onClick={() => setPicked(new Map())}>
+          <button type="button" class="plain" onClick={() => setPicked(new Set())}>
             Select none
           </button>
         </section>
@@ -125,7 +130,7 @@ export function Folder({ of }: PageProps) {
                     type="checkbox"
                     aria-label="Select all that are shown"
                     checked={isAll}
-                    onChange={() => setPicked(isAll ? new Map() : new Map(items.map((entry) => [idOf(entry), entry])))}
+                    onChange={() => setPicked(isAll ? new Set() : new Set(items.map(idOf)))}
                   />
                 </th>
                 <th scope="col">Name</th>

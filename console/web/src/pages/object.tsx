@@ -2,8 +2,10 @@
 import { useState } from "preact/hooks";
 import { ownLink } from "../lib/call.ts";
 import { Refusal } from "../lib/refusal.ts";
+import { restore } from "../lib/restore.ts";
 import { go, href } from "../lib/route.ts";
-import { about, type Entry, restore, setTags, tags, versions } from "../lib/s3.ts";
+import { about, type Entry, remove, setTags, tags, versions } from "../lib/s3.ts";
+import { versioning } from "../lib/settings.ts";
 import { bytes, nameOf, when } from "../lib/words.ts";
 import { Ask } from "../ui/dialog.tsx";
 import { useLoad } from "../ui/load.ts";
@@ -71,9 +73,9 @@ export function ObjectPage({ of }: PageProps) {
       {known.value && (
         <>
           <Tags
-            load={() => tags(bucket, key)}
-            save={(all) => setTags(bucket, key, all)}
-            of={`${bucket}/${key}`}
+            load={() => tags(bucket, key, version)}
+            save={(all) => setTags(bucket, key, all, version)}
+            of={JSON.stringify([bucket, key, version])}
             most={10}
           />
           <details class="more">
@@ -124,11 +126,20 @@ function Versions({ bucket, objectKey: key, shown, reload }: VersionsProps) {
     const { items } = await versions({ bucket, prefix: key, isDeep: true, most: 100 });
     return items.filter((entry) => entry.key === key);
   }, ["versions", bucket, key]);
+  const status = useLoad(() => versioning(bucket), ["versioning", bucket, asked?.version]);
   // A bucket without versions has one of each file, which is called “null”.
   if (!found.value || (found.value.length < 2 && !found.value[0]?.isMarker)) return null;
+  const mayReplaceNull = !asked?.isMarker && !status.isLoading && status.value !== "Enabled";
   const act = async () => {
-    if (asked) await restore(bucket, asked);
-    say("It is the current version now.");
+    if (!asked?.version) return;
+    let hasAcl = true;
+    if (asked.isMarker) await remove(bucket, [asked]);
+    else ({ hasAcl } = await restore(bucket, key, asked.version));
+    say(
+      hasAcl
+        ? "It is the current version now."
+        : "It is the current version now, but private: its ACL could not be restored.",
+    );
     found.reload();
     reload();
     go("object", { bucket, key });
@@ -173,7 +184,7 @@ function Versions({ bucket, objectKey: key, shown, reload }: VersionsProps) {
                 <td class="number">
                   {(entry.isMarker ? entry.isLatest : !entry.isLatest) && (
                     <button type="button" onClick={() => setAsked(entry)}>
-                      {entry.isMarker ? "Undelete" : "Bring back"}
+                      {entry.isMarker ? "Undelete" : "Restore"}
                     </button>
                   )}
                 </td>
@@ -184,16 +195,24 @@ function Versions({ bucket, objectKey: key, shown, reload }: VersionsProps) {
       </div>
       {asked && (
         <Ask
-          title={asked.isMarker ? "Undelete this file?" : "Bring this version back?"}
-          verb={asked.isMarker ? "Undelete" : "Bring back"}
+          title={asked.isMarker ? "Undelete this file?" : "Restore this version?"}
+          verb={asked.isMarker ? "Undelete" : "Restore"}
+          isDangerous={mayReplaceNull}
+          isMissing={status.isLoading}
           act={act}
           onClose={() => setAsked(undefined)}
         >
           <p>
             {asked.isMarker
               ? "The file is there again, as it was before it was deleted."
-              : `The version from ${when(asked.modified)} becomes the current one. All others are kept.`}
+              : `A copy of the version from ${when(asked.modified)} becomes the current one, with its encryption, storage class, ACL, tags and metadata.`}
           </p>
+          {mayReplaceNull && (
+            <p class="notice">
+              {status.value ? "Versioning is suspended, so" : "If versioning is suspended,"} the copy permanently
+              replaces the version with the id “null”, if there is one. That may be the current version.
+            </p>
+          )}
         </Ask>
       )}
     </section>

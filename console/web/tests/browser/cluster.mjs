@@ -51,6 +51,7 @@ export async function start(program, options = []) {
   });
   return {
     url: `http://127.0.0.1:${console}`,
+    s3: `http://127.0.0.1:${s3}`,
     signal: (name, signal) => signalProcess(data, name, signal),
     stop: async () => {
       child.stdin.end();
