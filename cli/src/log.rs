@@ -31,8 +31,7 @@ const FORMAT_VARIABLE: &str = "TENFOUR_LOG_FORMAT";
 /// The level of servers, which log for whoever looks later.
 pub const SERVERS_LEVEL: &str = "info";
 /// Libraries whose logs are of use to their authors only: they have these levels unless the variable names them.
-const LIBRARIES: &str =
-    "async_nats=warn,fjall=warn,lsm_tree=warn,openraft=off,rskafka=off,sled=warn,hyper_util=warn";
+const LIBRARIES: &str = "fjall=warn,lsm_tree=warn,openraft=off,sled=warn,hyper_util=warn";
 /// Never logged. It tells the signature that it expected instead of a wrong one, with which whoever reads the log could act as any user; and it
 /// calls every request that is refused an error.
 const UNHEARD: &str = "s3s";

@@ -2,7 +2,9 @@
 //!
 //! Invariant: no two rules of a bucket match the same change.
 
+use crate::percent::percent_decode;
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 use std::sync::Arc;
 use tenfour_metadata::api::cluster::BucketSettings;
 use tenfour_metadata::api::index::EventKind;
@@ -79,9 +81,9 @@ pub struct Rule {
     pub arn: String,
     /// Names of events; an `*` stands for all of a kind.
     pub events: Vec<String>,
-    /// Keys that begin with this.
+    /// Keys that begin with this, URL-encoded.
     pub prefix: Option<String>,
-    /// Keys that end with this.
+    /// Keys that end with this, URL-encoded.
     pub suffix: Option<String>,
 }
 
@@ -139,9 +141,14 @@ impl Rules {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// The rule by which a change is an event.
+    /// The rule by which a change is an event. If no decoded filter matches, filters are compared literally, so that rules such as `c++/` that were
+    /// written without encoding do not lose their events.
     pub fn find(&self, kind: EventKind, key: &ObjectKey) -> Option<&Rule> {
-        self.0.iter().find(|rule| rule.matches(kind, key.as_str()))
+        let matches =
+            |prefix: &str, suffix: &str| key.as_str().starts_with(prefix) && key.as_str().ends_with(suffix);
+        let mut rules = self.0.iter().filter(|rule| rule.events.iter().any(|event| share(event, name(kind))));
+        let decoded = rules.clone().find(|rule| matches(&decode(rule.prefix()), &decode(rule.suffix())));
+        decoded.or_else(|| rules.find(|rule| matches(rule.prefix(), rule.suffix())))
     }
 
     /// All of S3's checks but whether the targets exist.
@@ -165,13 +172,6 @@ impl Rules {
 }
 
 impl Rule {
-    fn matches(&self, kind: EventKind, key: &str) -> bool {
-        let name = name(kind);
-        self.events.iter().any(|event| share(event, name))
-            && key.starts_with(self.prefix())
-            && key.ends_with(self.suffix())
-    }
-
     fn prefix(&self) -> &str {
         self.prefix.as_deref().unwrap_or_default()
     }
@@ -197,9 +197,15 @@ impl Rule {
         let starts = |a: &str, b: &str| a.starts_with(b) || b.starts_with(a);
         let ends = |a: &str, b: &str| a.ends_with(b) || b.ends_with(a);
         self.events.iter().any(|event| other.events.iter().any(|another| share(event, another)))
-            && starts(self.prefix(), other.prefix())
-            && ends(self.suffix(), other.suffix())
+            && starts(&decode(self.prefix()), &decode(other.prefix()))
+            && ends(&decode(self.suffix()), &decode(other.suffix()))
     }
+}
+
+/// S3 expects filters encoded like the keys in events, with `+` for a space. One that is not valid encoding, such as `100%`, stands for itself.
+fn decode(filter: &str) -> Cow<'_, str> {
+    let decoded = filter.contains(['%', '+']).then(|| percent_decode(filter, true));
+    decoded.flatten().map_or(Cow::Borrowed(filter), Cow::Owned)
 }
 
 /// Whether an event can have both names.

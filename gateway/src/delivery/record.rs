@@ -20,6 +20,12 @@ pub(super) fn message(event: &Event, region: &str) -> Bytes {
         object.insert("versionId".into(), event.version.to_string().into());
     }
     object.insert("sequencer".into(), format!("{:016X}", event.number).into());
+    // Amazon's parsers require an IP address, or the name that S3 uses for its own actions.
+    let address = match notice.kind {
+        EventKind::Expired | EventKind::ExpiredMarkerCreated => "s3.amazonaws.com",
+        _ if notice.address.is_empty() => "0.0.0.0",
+        _ => notice.address.as_str(),
+    };
     let record = json!({
         "eventVersion": version(notice.kind),
         "eventSource": "aws:s3",
@@ -27,8 +33,8 @@ pub(super) fn message(event: &Event, region: &str) -> Bytes {
         "eventTime": iso_date(notice.at_ms),
         "eventName": name,
         "userIdentity": { "principalId": notice.user },
-        "requestParameters": { "sourceIPAddress": notice.address },
-        "responseElements": { "x-amz-request-id": notice.request },
+        "requestParameters": { "sourceIPAddress": address },
+        "responseElements": { "x-amz-request-id": notice.request, "x-amz-id-2": notice.request },
         "s3": {
             "s3SchemaVersion": "1.0",
             "configurationId": notice.rule,
@@ -127,6 +133,8 @@ mod tests {
         let record = &told(EventKind::Deleted)["Records"][0];
         assert_eq!(record["eventName"], "ObjectRemoved:Delete");
         assert!(record["s3"]["object"].get("size").is_none() && record["s3"]["object"].get("eTag").is_none());
-        assert_eq!(told(EventKind::Expired)["Records"][0]["eventVersion"], "2.3");
+        let expired = &told(EventKind::Expired)["Records"][0];
+        assert_eq!(expired["eventVersion"], "2.3");
+        assert_eq!(expired["requestParameters"]["sourceIPAddress"], "s3.amazonaws.com");
     }
 }

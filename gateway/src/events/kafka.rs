@@ -1,64 +1,161 @@
-//! Events as records of a topic of Kafka. Those of one object are in one partition, so that they stay in order.
+//! Produces events to a Kafka topic. The events of one object go to one partition, so that they stay in order.
 
-use super::SendError;
+mod wire;
+
+use super::connections::{Pool, Protocol, dial, first_success};
+use super::{SEND_WITHIN, SendError, with_timeout};
 use bytes::Bytes;
-use rskafka::BackoffConfig;
-use rskafka::chrono::DateTime;
-use rskafka::client::partition::{Compression, PartitionClient, UnknownTopicHandling};
-use rskafka::client::{Client, ClientBuilder};
-use rskafka::record::Record;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use tokio::sync::OnceCell;
+use tenfour_types::Scaled as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep_until};
+use wire::{API_VERSIONS, METADATA, PRODUCE, TopicMetadata, Versions};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Its client tries again by itself, after pauses of so long together: then it says what is wrong.
-const PAUSES: Duration = Duration::from_secs(3);
+/// Partitions and their leaders are looked up again after this time, and after every failure.
+const METADATA_MAX_AGE: Duration = Duration::from_secs(5);
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 pub(super) struct Kafka {
-    brokers: Vec<String>,
+    bootstrap: Vec<String>,
     topic: String,
-    connected: OnceCell<Topic>,
+    /// Locked during a lookup, so that concurrent messages share it.
+    routes: tokio::sync::Mutex<Routes>,
+    /// When a message last failed.
+    failed: Mutex<Option<Instant>>,
 }
 
-struct Topic {
-    client: Client,
-    partitions: Vec<(i32, OnceCell<PartitionClient>)>,
+#[derive(Default)]
+struct Routes {
+    fetched: Option<Instant>,
+    /// By `HOST:PORT`.
+    brokers: BTreeMap<String, Arc<Pool<Broker>>>,
+    /// Each partition with the address of its leader.
+    partitions: Vec<(i32, Option<String>)>,
+}
+
+struct Broker {
+    address: String,
+    throttled_until: Mutex<Instant>,
+}
+
+struct Connection {
+    stream: TcpStream,
+    versions: Versions,
 }
 
 impl Kafka {
-    pub(super) fn new(brokers: Vec<String>, topic: String) -> Self {
-        Self { brokers, topic, connected: OnceCell::new() }
+    pub(super) fn new(bootstrap: Vec<String>, topic: String) -> Self {
+        Self { bootstrap, topic, routes: tokio::sync::Mutex::default(), failed: Mutex::default() }
     }
 
     pub(super) async fn send(&self, key: &str, message: Bytes) -> Result<(), SendError> {
-        let Topic { client, partitions } = self.connected.get_or_try_init(|| self.connect()).await?;
-        let at = xxh3_64(key.as_bytes()) % (partitions.len().max(1) as u64);
-        let missing = || SendError::new(format!("the topic {:?} has no partitions", self.topic));
-        let (number, partition) = partitions.get(at as usize).ok_or_else(missing)?;
-        let open = || client.partition_client(&*self.topic, *number, UnknownTopicHandling::Error);
-        let partition = partition.get_or_try_init(open).await.map_err(SendError::new)?;
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let now = DateTime::from_timestamp_millis(i64::try_from(now.as_millis()).unwrap_or(0));
-        let record = Record {
-            key: Some(key.as_bytes().to_vec()),
-            value: Some(message.to_vec()),
-            headers: BTreeMap::new(),
-            timestamp: now.unwrap_or_default(),
-        };
-        partition.produce(vec![record], Compression::NoCompression).await.map_err(SendError::new)?;
-        Ok(())
+        self.produce(key, &message).await.inspect_err(|_| *self.failed.lock() = Some(Instant::now()))
     }
 
-    async fn connect(&self) -> Result<Topic, SendError> {
-        let backoff =
-            BackoffConfig { max_backoff: PAUSES, deadline: Some(PAUSES), ..BackoffConfig::default() };
-        let builder = ClientBuilder::new(self.brokers.clone()).client_id("tenfour").backoff_config(backoff);
-        let client = builder.build().await.map_err(SendError::new)?;
-        let topics = client.list_topics().await.map_err(SendError::new)?;
-        let topic = topics.into_iter().find(|topic| topic.name == self.topic);
-        let topic = topic.ok_or_else(|| SendError::new(format!("there is no topic {:?}", self.topic)))?;
-        let partitions = topic.partitions.into_iter().map(|number| (number, OnceCell::new())).collect();
-        Ok(Topic { client, partitions })
+    async fn produce(&self, key: &str, message: &[u8]) -> Result<(), SendError> {
+        let (partition, leader) = with_timeout(self.route(key)).await?;
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let batch = wire::record_batch(key.as_bytes(), message, i64::try_from(now.as_millis()).unwrap_or(0));
+        // The broker gives up before the gateway does, so that its error code is reported.
+        let request = wire::produce_request(&self.topic, partition, &batch, SEND_WITHIN.scaled() * 4 / 5);
+        leader.send(&request).await
     }
+
+    /// The partition of a key, and its leader.
+    async fn route(&self, key: &str) -> Result<(i32, Arc<Pool<Broker>>), SendError> {
+        let mut routes = self.routes.lock().await;
+        let failed = *self.failed.lock();
+        if routes.fetched <= failed || routes.fetched.is_some_and(|at| at.elapsed() >= METADATA_MAX_AGE) {
+            let discovered = routes.brokers.keys().filter(|address| !self.bootstrap.contains(address));
+            let addresses: Vec<String> = self.bootstrap.iter().chain(discovered).cloned().collect();
+            let lookups: Vec<_> = addresses.into_iter().map(|address| self.fetch_metadata(address)).collect();
+            routes.update(first_success(lookups).await.map_err(SendError::new)?);
+        }
+        let index = xxh3_64(key.as_bytes()) % routes.partitions.len().max(1) as u64;
+        let Some((partition, leader)) = routes.partitions.get(index as usize) else {
+            return Err(SendError::new(format!("the topic {:?} has no partitions", self.topic)));
+        };
+        match leader.as_ref().and_then(|address| routes.brokers.get(address)) {
+            Some(leader) => Ok((*partition, leader.clone())),
+            None => Err(SendError::new(format!("partition {partition} of {:?} has no leader", self.topic))),
+        }
+    }
+
+    async fn fetch_metadata(&self, address: String) -> io::Result<TopicMetadata> {
+        let Connection { mut stream, versions } = Connection::open(&address).await?;
+        let request = wire::metadata_request(versions.metadata, &self.topic);
+        let response = call(&mut stream, METADATA, versions.metadata, &request).await?;
+        wire::read_metadata(versions.metadata, &self.topic, response)
+    }
+}
+
+impl Routes {
+    fn update(&mut self, TopicMetadata { brokers, leaders }: TopicMetadata) {
+        let mut known = std::mem::take(&mut self.brokers);
+        for address in brokers.values() {
+            let broker = Broker { address: address.clone(), throttled_until: Mutex::new(Instant::now()) };
+            let pool = known.remove(address).unwrap_or_else(|| Arc::new(Pool::new(broker)));
+            self.brokers.insert(address.clone(), pool);
+        }
+        let with_address = |(partition, leader)| (partition, brokers.get(&leader).cloned());
+        self.partitions = leaders.into_iter().map(with_address).collect();
+        self.fetched = Some(Instant::now());
+    }
+}
+
+impl Protocol for Broker {
+    type Connection = Connection;
+    /// The body of a produce request.
+    type Message = Vec<u8>;
+
+    async fn connect(&self) -> io::Result<Connection> {
+        Connection::open(&self.address).await
+    }
+
+    async fn ready(&self) {
+        let until = *self.throttled_until.lock();
+        if until > Instant::now() {
+            sleep_until(until).await;
+        }
+    }
+
+    async fn publish(
+        &self,
+        connection: &mut Connection,
+        request: &Vec<u8>,
+    ) -> io::Result<Result<(), SendError>> {
+        let version = connection.versions.produce;
+        let response = call(&mut connection.stream, PRODUCE, version, request).await?;
+        let response = wire::read_produce(version, response)?;
+        let mut throttled_until = self.throttled_until.lock();
+        *throttled_until = (Instant::now() + response.throttle).max(*throttled_until);
+        Ok(wire::check(response.error).map_err(SendError::new))
+    }
+}
+
+impl Connection {
+    async fn open(address: &str) -> io::Result<Self> {
+        let mut stream = dial(address).await?;
+        let versions = wire::read_versions(call(&mut stream, API_VERSIONS, 0, &[]).await?)?;
+        Ok(Self { stream, versions })
+    }
+}
+
+/// Sends a request, and returns the body of its response.
+async fn call(stream: &mut TcpStream, api: i16, version: i16, body: &[u8]) -> io::Result<Bytes> {
+    let correlation = i32::from(rand::random::<u16>());
+    stream.write_all(&wire::frame(api, version, correlation, body)).await?;
+    let length = stream.read_u32().await? as usize;
+    if !(4..=RESPONSE_BYTES_MAX).contains(&length) || stream.read_i32().await? != correlation {
+        return Err(io::Error::other("unexpected response: the server is not a plaintext Kafka listener"));
+    }
+    let mut response = vec![0; length - 4];
+    stream.read_exact(&mut response).await?;
+    Ok(response.into())
 }

@@ -2,19 +2,24 @@
 //!
 //! A message counts as delivered when its target has said that it has it.
 
+mod connections;
 mod kafka;
 mod nats;
 pub(crate) mod webhook;
 
 use bytes::Bytes;
+use connections::Pool;
 use kafka::Kafka;
 use nats::Nats;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 use tenfour_types::Scaled as _;
 use thiserror::Error;
 use tokio::time::timeout;
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use webhook::Webhook;
 
 /// A target has so long to take one message.
@@ -122,7 +127,7 @@ impl SendError {
 
 enum Sender {
     Webhook(Webhook),
-    Nats(Nats),
+    Nats(Pool<Nats>),
     Kafka(Kafka),
 }
 
@@ -145,7 +150,7 @@ impl EventTargets {
             let sender = match target.clone() {
                 EventTarget::Webhook { url, token } => Sender::Webhook(Webhook::new(&url, token)?),
                 EventTarget::Nats { address, subject, jetstream } => {
-                    Sender::Nats(Nats::new(address, subject, jetstream))
+                    Sender::Nats(Pool::new(Nats::new(address, subject, jetstream)))
                 }
                 EventTarget::Kafka { brokers, topic } => Sender::Kafka(Kafka::new(brokers, topic)),
             };
@@ -176,16 +181,29 @@ impl EventTargets {
         let Some((_, sender)) = self.targets.get(name) else {
             return Err(SendError::new(format!("the gateway's configuration has no target {name:?}")));
         };
-        let sent = async {
-            match sender {
-                Sender::Webhook(webhook) => webhook.send(message).await,
-                Sender::Nats(nats) => nats.send(message).await,
-                Sender::Kafka(kafka) => kafka.send(key, message).await,
-            }
-        };
-        let late = |_| SendError::new(format!("no answer within {} s", SEND_WITHIN.scaled().as_secs()));
-        timeout(SEND_WITHIN.scaled(), sent).await.map_err(late)?
+        match sender {
+            Sender::Webhook(webhook) => with_timeout(webhook.send(message)).await,
+            Sender::Nats(nats) => nats.send(&message).await,
+            Sender::Kafka(kafka) => kafka.send(key, message).await,
+        }
     }
+}
+
+async fn with_timeout<T>(step: impl Future<Output = Result<T, SendError>>) -> Result<T, SendError> {
+    let limit = SEND_WITHIN.scaled();
+    timeout(limit, step)
+        .await
+        .map_err(|_| SendError::new(format!("no response within {} s", limit.as_secs())))?
+}
+
+/// Trusts the system's CA certificates.
+fn tls_config() -> Result<ClientConfig, SendError> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    #[expect(deprecated, reason = "what it lacks is key exchange that withstands quantum computers")]
+    let provider = Arc::new(ring::default_provider());
+    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    Ok(config.map_err(SendError::new)?.with_root_certificates(roots).with_no_client_auth())
 }
 
 #[cfg(test)]

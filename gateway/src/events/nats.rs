@@ -1,150 +1,281 @@
-//! Events as messages of NATS.
+//! Publishes events to NATS: <https://docs.nats.io/reference/reference-protocols/nats-protocol>.
 //!
-//! A server says nothing of a message that it has published, and of one that its permissions forbid it tells the connection, not the message. So the
-//! first message of each connection waits a moment for such a word. Permissions that are taken away later are noticed with the next connection.
+//! Core NATS does not acknowledge messages, but a server handles the operations of a connection in order. Each `PUB` is therefore followed by a
+//! `PING`: the message was accepted if the `PONG` arrives with no `-ERR` before it. This needs no permission but to publish to the subject. With
+//! JetStream, the stream's reply is the acknowledgement.
 
-use super::SendError;
+use super::connections::{Protocol, dial, first_success};
+use super::{SendError, tls_config};
 use crate::percent::percent_decode;
-use async_nats::connection::State;
-use async_nats::{Client, ConnectOptions, Event, ServerAddr, ServerError};
 use bytes::Bytes;
-use futures::StreamExt as _;
+use hyper::http::uri::Authority;
+use parking_lot::Mutex;
 use serde::Deserialize;
+use serde_json::json;
+use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
-use tokio::sync::{OnceCell, watch};
-use tokio::time::timeout;
+use tokio::io::{
+    AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
+};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
 
-/// What the server has sent gets from the connection to here within this: all of it happens in this process.
-const TOLD_WITHIN: Duration = Duration::from_millis(250);
+const DEFAULT_PORT: u16 = 4222;
+/// Longest protocol line, and longest reply.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 pub(super) struct Nats {
-    address: String,
+    /// Server URLs, separated by commas.
+    urls: String,
     subject: String,
     jetstream: bool,
-    client: OnceCell<Client>,
-    /// How often the server has said that this may not be published.
-    forbidden: Arc<watch::Sender<u64>>,
-    /// The connection on which something was published: the how-manieth.
-    proven: AtomicU64,
+    /// Members of the cluster that the last connected server advertised.
+    discovered: Mutex<Vec<Server>>,
 }
 
-/// What JetStream says of a message.
+#[derive(Clone, PartialEq)]
+struct Server {
+    /// `HOST:PORT`.
+    address: String,
+    /// The name that its certificate must have.
+    name: String,
+    requires_tls: bool,
+    /// `USER:PASSWORD` or a token, percent-encoded.
+    credentials: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ServerInfo {
+    tls_required: bool,
+    headers: bool,
+    connect_urls: Vec<String>,
+}
+
+/// JetStream's reply to a message.
 #[derive(Deserialize)]
-struct Kept {
+struct PublishAck {
     seq: Option<u64>,
-    error: Option<Refused>,
+    error: Option<StreamError>,
 }
 
 #[derive(Deserialize)]
-struct Refused {
-    description: Option<String>,
+struct StreamError {
+    #[serde(default)]
+    description: String,
+}
+
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
+pub(super) struct Connection {
+    stream: BufReader<Box<dyn Stream>>,
+    /// Prefix of the reply subjects.
+    inbox: String,
+}
+
+enum Response {
+    Pong,
+    Message {
+        subject: String,
+        headers: Vec<u8>,
+        payload: Vec<u8>,
+    },
+    /// A permissions violation: the only error after which the server keeps the connection.
+    Denied(String),
 }
 
 impl Nats {
-    pub(super) fn new(address: String, subject: String, jetstream: bool) -> Self {
-        let (client, forbidden, proven) = (OnceCell::new(), Arc::default(), AtomicU64::default());
-        Self { address, subject, jetstream, client, forbidden, proven }
+    pub(super) fn new(urls: String, subject: String, jetstream: bool) -> Self {
+        Self { urls, subject, jetstream, discovered: Mutex::default() }
     }
 
-    async fn connect(&self) -> Result<Client, SendError> {
-        let (forbidden, subject) = (self.forbidden.clone(), self.subject.clone());
-        let addresses: Vec<ServerAddr> = self
-            .address
-            .split(',')
-            .map(|one| one.trim().parse())
-            .collect::<Result<_, _>>()
-            .map_err(SendError::new)?;
-        let options = login(&addresses).event_callback(move |event| {
-            if is_forbidden(&event, &subject) {
-                forbidden.send_modify(|times| *times += 1);
-            }
-            std::future::ready(())
-        });
-        options.connect(addresses).await.map_err(SendError::new)
-    }
-
-    pub(super) async fn send(&self, message: Bytes) -> Result<(), SendError> {
-        let client = self.client.get_or_try_init(|| self.connect()).await?;
-        // It would be kept until there is a connection, for longer than this waits.
-        if client.connection_state() != State::Connected {
-            return Err(SendError::new("not connected"));
-        }
-        if self.jetstream { self.keep(client, message).await } else { self.publish(client, message).await }
-    }
-
-    /// A stream of the subject keeps it.
-    async fn keep(&self, client: &Client, message: Bytes) -> Result<(), SendError> {
-        let answer = client.request(self.subject.clone(), message).await;
-        let answer = answer.map_err(|error| SendError::new(format!("no stream has taken it: {error}")))?;
-        match serde_json::from_slice(&answer.payload) {
-            Ok(Kept { seq: Some(_), error: None }) => Ok(()),
-            Ok(Kept { error: Some(refused), .. }) => {
-                Err(SendError::new(refused.description.unwrap_or_else(|| "JetStream refuses it".to_owned())))
-            }
-            _ => Err(SendError::new("the answer to it is not JetStream's")),
-        }
-    }
-
-    /// The server has it when it has sent back what came after it by the same connection.
-    async fn publish(&self, client: &Client, message: Bytes) -> Result<(), SendError> {
-        let connects = || client.statistics().connects.load(Ordering::Relaxed);
-        let (before, inbox) = (connects(), client.new_inbox());
-        let mut forbidden = self.forbidden.subscribe();
-        let mut back = client.subscribe(inbox.clone()).await.map_err(SendError::new)?;
-        client.publish(self.subject.clone(), message).await.map_err(SendError::new)?;
-        client.publish(inbox, Bytes::new()).await.map_err(SendError::new)?;
-        client.flush().await.map_err(SendError::new)?;
-        if back.next().await.is_none() || connects() != before {
-            return Err(SendError::new("the connection broke"));
-        }
-        let is_forbidden = if self.proven.load(Ordering::Relaxed) == before {
-            forbidden.has_changed().unwrap_or_default()
+    async fn connect_to(&self, server: &Server, credentials: Option<&str>) -> io::Result<Connection> {
+        let mut tcp = BufReader::new(dial(&server.address).await?);
+        let greeting = read_line(&mut tcp).await?;
+        let info = greeting.strip_prefix("INFO").and_then(|json| serde_json::from_str(json).ok());
+        let info: ServerInfo =
+            info.ok_or_else(|| io::Error::other(format!("{} is not a NATS server", server.address)))?;
+        let uses_tls = server.requires_tls || info.tls_required;
+        let stream: Box<dyn Stream> = if uses_tls {
+            let name = ServerName::try_from(server.name.clone()).map_err(io::Error::other)?;
+            let connector = TlsConnector::from(Arc::new(tls_config().map_err(io::Error::other)?));
+            Box::new(connector.connect(name, tcp.into_inner()).await?)
         } else {
-            timeout(TOLD_WITHIN, forbidden.changed()).await.is_ok()
+            Box::new(tcp)
         };
-        self.proven.store(if is_forbidden { 0 } else { before }, Ordering::Relaxed);
-        if is_forbidden {
-            return Err(SendError::new(format!(
-                "the server's permissions forbid to publish to {}",
-                self.subject
-            )));
+        let inbox = format!("_INBOX.{:032x}", rand::random::<u128>());
+        let mut connection = Connection { stream: BufReader::new(stream), inbox };
+
+        let mut options = json!({
+            "name": "tenfour", "lang": "rust", "version": env!("CARGO_PKG_VERSION"), "protocol": 1, "verbose": false, "pedantic": false,
+            "tls_required": uses_tls, "headers": info.headers, "no_responders": info.headers,
+        });
+        let decode = |text: &str| percent_decode(text, false).unwrap_or_else(|| text.to_owned());
+        match credentials.map(|text| text.split_once(':').ok_or(text)) {
+            Some(Ok((user, password))) => {
+                options["user"] = decode(user).into();
+                options["pass"] = decode(password).into();
+            }
+            Some(Err(token)) => options["auth_token"] = decode(token).into(),
+            None => {}
         }
-        Ok(())
+        // Subscribe before anything is published: a user who cannot receive acknowledgements would store each event again and again.
+        let subscribe =
+            if self.jetstream { format!("SUB {}.* 1\r\n", connection.inbox) } else { String::new() };
+        connection.write(format!("CONNECT {options}\r\n{subscribe}PING\r\n").as_bytes()).await?;
+        connection.pong().await?.map_err(io::Error::other)?;
+
+        // Servers advertise IP addresses, which certificates rarely name.
+        let member = |address| Server { address, ..server.clone() };
+        *self.discovered.lock() = info.connect_urls.into_iter().map(member).collect();
+        Ok(connection)
     }
 }
 
-/// As the first address says that names a user or a token: the library goes by none.
-fn login(addresses: &[ServerAddr]) -> ConnectOptions {
-    let decode = |text: &str| percent_decode(text, false).unwrap_or_else(|| text.to_owned());
-    let named = addresses
-        .iter()
-        .find_map(|address| Some((decode(address.username()?), address.password().map(decode))));
-    match named {
-        Some((user, Some(password))) => ConnectOptions::with_user_and_password(user, password),
-        Some((token, None)) => ConnectOptions::with_token(token),
-        None => ConnectOptions::new(),
+impl Protocol for Nats {
+    type Connection = Connection;
+    type Message = Bytes;
+
+    async fn connect(&self) -> io::Result<Connection> {
+        if self.subject.is_empty() || self.subject.contains(char::is_whitespace) {
+            return Err(io::Error::other(format!("{:?} is not a valid NATS subject", self.subject)));
+        }
+        let mut servers = self.urls.split(',').map(Server::parse).collect::<io::Result<Vec<_>>>()?;
+        let discovered = self.discovered.lock().clone();
+        for member in discovered {
+            if servers.iter().all(|server| server.address != member.address) {
+                servers.push(member);
+            }
+        }
+        // The first credentials apply to all servers.
+        let credentials = servers.iter().find_map(|server| server.credentials.as_deref());
+        let attempts: Vec<_> = servers.iter().map(|server| self.connect_to(server, credentials)).collect();
+        first_success(attempts).await
+    }
+
+    async fn publish(
+        &self,
+        connection: &mut Connection,
+        message: &Bytes,
+    ) -> io::Result<Result<(), SendError>> {
+        let (subject, length) = (&self.subject, message.len());
+        if !self.jetstream {
+            let head = format!("PUB {subject} {length}\r\n");
+            connection.write(&[head.as_bytes(), message, b"\r\nPING\r\n"].concat()).await?;
+            return connection.pong().await;
+        }
+        let reply_to = format!("{}.{}", connection.inbox, rand::random::<u64>());
+        let head = format!("PUB {subject} {reply_to} {length}\r\n");
+        connection.write(&[head.as_bytes(), message, b"\r\n"].concat()).await?;
+        loop {
+            match connection.read().await? {
+                Response::Denied(error) => return Ok(Err(SendError::new(error))),
+                Response::Message { subject, headers, payload } if subject == reply_to => {
+                    return Ok(check_ack(&headers, &payload));
+                }
+                Response::Message { .. } | Response::Pong => {}
+            }
+        }
     }
 }
 
-/// Whether the server has refused to publish to a subject. It says so in words alone.
-fn is_forbidden(event: &Event, subject: &str) -> bool {
-    let Event::ServerError(ServerError::Other(text)) = event else { return false };
-    text.to_lowercase().starts_with("permissions violation for publish")
-        && text.contains(&format!("\"{subject}\""))
+impl Server {
+    /// Parses `[nats://|tls://][CREDENTIALS@]HOST[:PORT]`. Errors do not quote the URL, which may contain a password.
+    fn parse(url: &str) -> io::Result<Self> {
+        let invalid =
+            || io::Error::other("a NATS address must have the form nats://HOST:PORT or tls://HOST:PORT");
+        let (scheme, rest) = url.trim().split_once("://").unwrap_or(("nats", url.trim()));
+        let requires_tls = match scheme.to_ascii_lowercase().as_str() {
+            "nats" => false,
+            "tls" => true,
+            _ => return Err(invalid()),
+        };
+        let (credentials, host) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let authority: Authority = host.trim_end_matches('/').parse().map_err(|_| invalid())?;
+        Ok(Self {
+            address: format!("{}:{}", authority.host(), authority.port_u16().unwrap_or(DEFAULT_PORT)),
+            name: authority.host().trim_matches(['[', ']']).to_owned(),
+            requires_tls,
+            credentials: (!credentials.is_empty()).then(|| credentials.to_owned()),
+        })
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+impl Connection {
+    async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.stream.write_all(bytes).await?;
+        self.stream.flush().await
+    }
 
-    #[test]
-    fn a_refusal_to_publish_is_told_from_other_words_of_the_server() {
-        let is = |text: &str| is_forbidden(&Event::ServerError(ServerError::Other(text.into())), "s3.events");
-        assert!(is("Permissions Violation for Publish to \"s3.events\""));
-        assert!(!is("Permissions Violation for Publish to \"s3.events.more\""));
-        assert!(!is("Permissions Violation for Subscription to \"s3.events\""));
-        assert!(!is_forbidden(&Event::Connected, "s3.events"));
+    async fn pong(&mut self) -> io::Result<Result<(), SendError>> {
+        loop {
+            match self.read().await? {
+                Response::Pong => return Ok(Ok(())),
+                Response::Denied(error) => return Ok(Err(SendError::new(error))),
+                Response::Message { .. } => {}
+            }
+        }
+    }
+
+    /// Reads the next response, and replies to the server's pings on the way.
+    async fn read(&mut self) -> io::Result<Response> {
+        loop {
+            let line = read_line(&mut self.stream).await?;
+            let malformed =
+                || io::Error::other(format!("unexpected response from the NATS server: {line:?}"));
+            let words: Vec<&str> = line.split_ascii_whitespace().collect();
+            let (subject, header_bytes, total_bytes) = match words[..] {
+                ["PONG"] => return Ok(Response::Pong),
+                ["PING"] => {
+                    self.write(b"PONG\r\n").await?;
+                    continue;
+                }
+                ["+OK" | "INFO", ..] => continue,
+                ["-ERR", ..] => {
+                    let error =
+                        format!("NATS: {}", line.trim_start_matches("-ERR").trim().trim_matches('\''));
+                    let is_denied = error.to_lowercase().contains("permissions violation");
+                    return if is_denied {
+                        Ok(Response::Denied(error))
+                    } else {
+                        Err(io::Error::other(error))
+                    };
+                }
+                ["MSG", subject, .., total] => (subject, "0", total),
+                ["HMSG", subject, .., headers, total] => (subject, headers, total),
+                _ => return Err(malformed()),
+            };
+            let lengths = header_bytes.parse::<usize>().ok().zip(total_bytes.parse::<usize>().ok());
+            let lengths = lengths.filter(|(headers, total)| headers <= total && *total <= RESPONSE_BYTES_MAX);
+            let (header_bytes, total_bytes) = lengths.ok_or_else(malformed)?;
+            let mut headers = vec![0; total_bytes + 2];
+            self.stream.read_exact(&mut headers).await?;
+            headers.truncate(total_bytes);
+            let payload = headers.split_off(header_bytes);
+            return Ok(Response::Message { subject: subject.to_owned(), headers, payload });
+        }
+    }
+}
+
+async fn read_line<S: AsyncRead + Unpin>(stream: &mut BufReader<S>) -> io::Result<String> {
+    let mut line = String::new();
+    stream.take(RESPONSE_BYTES_MAX as u64).read_line(&mut line).await?;
+    if !line.ends_with('\n') {
+        return Err(io::Error::other("the NATS server closed the connection, or sent an overlong line"));
+    }
+    Ok(line.trim_end().to_owned())
+}
+
+fn check_ack(headers: &[u8], payload: &[u8]) -> Result<(), SendError> {
+    if headers.starts_with(b"NATS/1.0 503") {
+        return Err(SendError::new("no JetStream stream stores this subject"));
+    }
+    match serde_json::from_slice(payload) {
+        Ok(PublishAck { seq: Some(_), error: None }) => Ok(()),
+        Ok(PublishAck { error: Some(error), .. }) => {
+            Err(SendError::new(format!("JetStream rejected the event: {}", error.description)))
+        }
+        _ => Err(SendError::new("the reply is not a JetStream acknowledgement")),
     }
 }

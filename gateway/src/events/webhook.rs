@@ -1,6 +1,6 @@
 //! Events as POSTs.
 
-use super::{EventsConfigError, SendError, Token};
+use super::{EventsConfigError, SendError, Token, tls_config};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, USER_AGENT};
@@ -10,9 +10,7 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use std::error::Error as _;
-use std::sync::{Arc, OnceLock};
-use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+use std::sync::OnceLock;
 
 /// Of an answer, so much is read, so that its connection can serve the next event.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
@@ -81,14 +79,8 @@ impl Webhook {
     }
 }
 
-/// Believes certificates that the system does.
 fn client() -> Result<Http, SendError> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    #[expect(deprecated, reason = "what it lacks is key exchange that withstands quantum computers")]
-    let provider = Arc::new(ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let config = config.map_err(SendError::new)?.with_root_certificates(roots).with_no_client_auth();
-    let connector = HttpsConnectorBuilder::new().with_tls_config(config).https_or_http().enable_http1();
+    let connector =
+        HttpsConnectorBuilder::new().with_tls_config(tls_config()?).https_or_http().enable_http1();
     Ok(Client::builder(TokioExecutor::new()).build(connector.build()))
 }

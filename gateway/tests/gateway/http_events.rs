@@ -218,3 +218,41 @@ async fn a_configuration_that_s3_would_refuse_is_refused() {
     serving.abort();
     gateway.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn filters_are_url_encoded_and_records_have_both_request_ids() {
+    let cluster = Cluster::start(14, 1).await;
+    let (mut one, mut other) = (Hook::open().await, Hook::open().await);
+    let mut config = cluster.gateway_config();
+    let targets = vec![("one".to_owned(), one.target()), ("other".to_owned(), other.target())];
+    config.events = EventsConfig { region: "r".into(), targets };
+    let gateway = cluster.gateway_with(config).await;
+    let delivery = gateway.deliver_events();
+    let (address, serving) = serve(&gateway).await;
+    let configure = |first, second| {
+        let both = rules(&[("one", "s3:ObjectCreated:*", first), ("other", "s3:ObjectCreated:*", second)]);
+        with_body("PUT", "/bucket?notification", both).header("x-amz-skip-destination-validation", "true")
+    };
+    assert_eq!(configure("year%3D2026/", "year=").send(address).await.code(), "InvalidArgument");
+
+    // Each filter, with the key that it matches as events and URLs encode it.
+    for pair in [
+        [("year%3D2026/", "year%3D2026/a"), ("day=1/", "day%3D1/a")],
+        [("a+b", "a+b"), ("a%2Bb", "a%2Bb")],
+        [("c++/", "c%2B%2B/a"), ("100%", "100%25")],
+        [("fl%C3%B6wer", "fl%C3%B6wer"), ("x%20y", "x+y")],
+    ] {
+        ok(configure(pair[0].0, pair[1].0), address).await;
+        let stored = ok(Call::new("GET", "/bucket?notification", ROOT), address).await.text();
+        for ((filter, key), hook) in pair.into_iter().zip([&mut one, &mut other]) {
+            assert!(stored.contains(&format!("<Value>{filter}</Value>")), "{stored}");
+            ok(with_body("PUT", &format!("/bucket/{}", key.replace('+', "%20")), vec![1]), address).await;
+            let event = hook.next().await;
+            assert_eq!(member(&event, "key"), key);
+            assert!(!member(&event, "x-amz-id-2").is_empty(), "{event}");
+        }
+    }
+    drop(delivery);
+    serving.abort();
+    gateway.shutdown().await;
+}

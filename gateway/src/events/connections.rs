@@ -1,0 +1,103 @@
+//! Connections to a message broker, each used by one message at a time.
+//!
+//! Whatever the broker responds therefore belongs to that message. A connection returns to the pool only after a success, so one that failed, hung
+//! or was cancelled halfway through a request is never used again.
+
+use super::{SendError, with_timeout};
+use futures::future::select_ok;
+use parking_lot::Mutex;
+use std::io;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
+
+/// Connections per pool.
+const CONNECTIONS_MAX: usize = 8;
+/// Head start of each server over the next one in [`first_success`].
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// The client side of a broker's protocol.
+pub(super) trait Protocol: Sync {
+    type Connection: Send;
+    type Message: Sync;
+
+    fn connect(&self) -> impl Future<Output = io::Result<Self::Connection>> + Send;
+
+    /// Waits until the broker no longer throttles this client.
+    fn ready(&self) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+
+    /// Sends a message and waits for its acknowledgement. The outer error is a broken connection, the inner one the broker's rejection.
+    fn publish(
+        &self,
+        connection: &mut Self::Connection,
+        message: &Self::Message,
+    ) -> impl Future<Output = io::Result<Result<(), SendError>>> + Send;
+}
+
+pub(super) struct Pool<P: Protocol> {
+    protocol: P,
+    permits: Semaphore,
+    idle: Mutex<Vec<P::Connection>>,
+}
+
+impl<P: Protocol> Pool<P> {
+    pub(super) fn new(protocol: P) -> Self {
+        Self { protocol, permits: Semaphore::new(CONNECTIONS_MAX), idle: Mutex::default() }
+    }
+
+    /// Queueing and sending have separate timeouts: a message sent just before a shared one expires would be stored, and then sent again.
+    pub(super) async fn send(&self, message: &P::Message) -> Result<(), SendError> {
+        let turn = async {
+            let permit = self.permits.acquire().await.map_err(SendError::new)?;
+            self.protocol.ready().await;
+            Ok(permit)
+        };
+        let busy = |_| SendError::new("the broker is too slow, or throttles this client");
+        let _permit = with_timeout(turn).await.map_err(busy)?;
+        // If one connection is dead, the idle ones probably are too.
+        with_timeout(self.publish(message)).await.inspect_err(|_| self.idle.lock().clear())
+    }
+
+    async fn publish(&self, message: &P::Message) -> Result<(), SendError> {
+        let mut idle = self.idle.lock().pop();
+        loop {
+            let is_reused = idle.is_some();
+            let mut connection = match idle.take() {
+                Some(connection) => connection,
+                None => self.protocol.connect().await.map_err(SendError::new)?,
+            };
+            match self.protocol.publish(&mut connection, message).await {
+                Ok(outcome) => return outcome.map(|()| self.idle.lock().push(connection)),
+                // Brokers close idle connections.
+                Err(_) if is_reused => {}
+                Err(error) => return Err(SendError::new(error)),
+            }
+        }
+    }
+}
+
+/// Runs one attempt per server with staggered starts, so that a hung server does not hide the others. Fails with the last error.
+pub(super) async fn first_success<T>(attempts: Vec<impl Future<Output = io::Result<T>>>) -> io::Result<T> {
+    if attempts.is_empty() {
+        return Err(io::Error::other("no server address is configured"));
+    }
+    let mut staggered = Vec::new();
+    for (position, attempt) in (0..).zip(attempts) {
+        staggered.push(Box::pin(async move {
+            sleep(HEAD_START * position).await;
+            attempt.await
+        }));
+    }
+    select_ok(staggered).await.map(|(value, _)| value)
+}
+
+/// Connects to `HOST:PORT`.
+pub(super) async fn dial(address: &str) -> io::Result<TcpStream> {
+    let named = |error| io::Error::other(format!("cannot connect to {address}: {error}"));
+    let stream = TcpStream::connect(address).await.map_err(named)?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}

@@ -1,0 +1,213 @@
+//! The three Kafka requests that a producer needs: <https://kafka.apache.org/protocol>.
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use crc_fast::CrcAlgorithm;
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+pub(super) const PRODUCE: i16 = 0;
+pub(super) const METADATA: i16 = 3;
+pub(super) const API_VERSIONS: i16 = 18;
+
+/// From version 6 on, a throttling broker responds at once and delays the next request. Before that it delays the response.
+const PRODUCE_VERSIONS: RangeInclusive<i16> = 3..=7;
+/// From version 4 on, a request can decline the automatic creation of its topic.
+const METADATA_VERSIONS: RangeInclusive<i16> = 1..=4;
+
+/// The request versions to use with a broker.
+#[derive(Clone, Copy)]
+pub(super) struct Versions {
+    pub(super) produce: i16,
+    pub(super) metadata: i16,
+}
+
+pub(super) struct TopicMetadata {
+    /// `HOST:PORT` by broker id.
+    pub(super) brokers: BTreeMap<i32, String>,
+    /// The leader's id by partition; -1 for none.
+    pub(super) leaders: BTreeMap<i32, i32>,
+}
+
+pub(super) struct ProduceResponse {
+    pub(super) error: i16,
+    /// How long to wait before the next request. It says nothing about whether the record was stored.
+    pub(super) throttle: Duration,
+}
+
+/// Prepends the length and the request header.
+pub(super) fn frame(api: i16, version: i16, correlation: i32, body: &[u8]) -> Vec<u8> {
+    let mut request = Vec::new();
+    request.put_i16(api);
+    request.put_i16(version);
+    request.put_i32(correlation);
+    put_string(&mut request, "tenfour");
+    request.put_slice(body);
+    [&(request.len() as i32).to_be_bytes(), &request[..]].concat()
+}
+
+/// Reads a version 0 response to `ApiVersions`.
+pub(super) fn read_versions(mut body: Bytes) -> io::Result<Versions> {
+    check(body.try_get_i16()?)?;
+    let mut supported = BTreeMap::new();
+    for _ in 0..body.try_get_i32()? {
+        supported.insert(body.try_get_i16()?, body.try_get_i16()?..=body.try_get_i16()?);
+    }
+    let newest = |api: i16, mut ours: RangeInclusive<i16>| {
+        let common = supported.get(&api).and_then(|theirs| ours.rfind(|version| theirs.contains(version)));
+        common.ok_or_else(|| io::Error::other("the Kafka broker supports no compatible protocol version"))
+    };
+    Ok(Versions {
+        produce: newest(PRODUCE, PRODUCE_VERSIONS)?,
+        metadata: newest(METADATA, METADATA_VERSIONS)?,
+    })
+}
+
+pub(super) fn metadata_request(version: i16, topic: &str) -> Vec<u8> {
+    let mut body = Vec::new();
+    body.put_i32(1);
+    put_string(&mut body, topic);
+    if version >= 4 {
+        body.put_u8(0); // allow_auto_topic_creation
+    }
+    body
+}
+
+pub(super) fn read_metadata(version: i16, topic: &str, mut body: Bytes) -> io::Result<TopicMetadata> {
+    if version >= 3 {
+        body.try_get_i32()?; // throttle_time_ms
+    }
+    let mut brokers = BTreeMap::new();
+    for _ in 0..body.try_get_i32()? {
+        let (id, host, port) = (body.try_get_i32()?, get_string(&mut body)?, body.try_get_i32()?);
+        get_string(&mut body)?; // rack
+        brokers.insert(
+            id,
+            if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") },
+        );
+    }
+    if version >= 2 {
+        get_string(&mut body)?; // cluster_id
+    }
+    body.try_get_i32()?; // controller_id
+    for _ in 0..body.try_get_i32()? {
+        let (error, name) = (body.try_get_i16()?, get_string(&mut body)?);
+        body.try_get_u8()?; // is_internal
+        let mut leaders = BTreeMap::new();
+        for _ in 0..body.try_get_i32()? {
+            body.try_get_i16()?; // A partition's error: if it matters, there is no leader.
+            leaders.insert(body.try_get_i32()?, body.try_get_i32()?);
+            for _list in ["replica_nodes", "isr_nodes"] {
+                for _ in 0..body.try_get_i32()? {
+                    body.try_get_i32()?;
+                }
+            }
+        }
+        if name == topic {
+            check(error).map_err(|error| io::Error::other(format!("topic {topic:?}: {error}")))?;
+            return Ok(TopicMetadata { brokers, leaders });
+        }
+    }
+    Err(io::Error::other(format!("there is no topic {topic:?}")))
+}
+
+/// A request that all in-sync replicas must acknowledge within `timeout`.
+pub(super) fn produce_request(topic: &str, partition: i32, batch: &[u8], timeout: Duration) -> Vec<u8> {
+    let mut body = Vec::new();
+    body.put_i16(-1); // transactional_id
+    body.put_i16(-1); // acks
+    body.put_i32(i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX));
+    body.put_i32(1);
+    put_string(&mut body, topic);
+    body.put_i32(1);
+    body.put_i32(partition);
+    body.put_i32(batch.len() as i32);
+    body.put_slice(batch);
+    body
+}
+
+pub(super) fn read_produce(version: i16, mut body: Bytes) -> io::Result<ProduceResponse> {
+    let (topics, _name, partitions) = (body.try_get_i32()?, get_string(&mut body)?, body.try_get_i32()?);
+    if (topics, partitions) != (1, 1) {
+        return Err(io::Error::other("the Kafka broker's response is not for exactly one partition"));
+    }
+    let (_partition, error) = (body.try_get_i32()?, body.try_get_i16()?);
+    let (_base_offset, _log_append_time) = (body.try_get_i64()?, body.try_get_i64()?);
+    if version >= 5 {
+        body.try_get_i64()?; // log_start_offset
+    }
+    let throttle = Duration::from_millis(u64::try_from(body.try_get_i32()?).unwrap_or(0));
+    Ok(ProduceResponse { error, throttle })
+}
+
+/// An uncompressed batch of one record, in format version 2.
+pub(super) fn record_batch(key: &[u8], value: &[u8], timestamp_ms: i64) -> Vec<u8> {
+    let mut record = vec![0; 3]; // attributes, timestamp delta, offset delta
+    put_varint_bytes(&mut record, key);
+    put_varint_bytes(&mut record, value);
+    record.put_u8(0); // headers
+
+    let mut checked = Vec::new();
+    checked.put_i16(0); // attributes
+    checked.put_i32(0); // last offset delta
+    checked.put_i64(timestamp_ms); // first
+    checked.put_i64(timestamp_ms); // greatest
+    checked.put_i64(-1); // producer id
+    checked.put_i16(-1); // producer epoch
+    checked.put_i32(-1); // base sequence
+    checked.put_i32(1);
+    put_varint_bytes(&mut checked, &record);
+
+    let mut batch = Vec::new();
+    batch.put_i64(0); // base offset
+    batch.put_i32(4 + 1 + 4 + checked.len() as i32); // length of all that follows
+    batch.put_i32(-1); // partition leader epoch
+    batch.put_u8(2); // magic
+    batch.put_u32(crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, &checked) as u32);
+    batch.put_slice(&checked);
+    batch
+}
+
+/// Turns an error code into an error.
+pub(super) fn check(code: i16) -> io::Result<()> {
+    let name = match code {
+        0 => return Ok(()),
+        3 => "UNKNOWN_TOPIC_OR_PARTITION",
+        5 => "LEADER_NOT_AVAILABLE",
+        6 => "NOT_LEADER_OR_FOLLOWER",
+        7 => "REQUEST_TIMED_OUT",
+        10 => "MESSAGE_TOO_LARGE",
+        17 => "INVALID_TOPIC_EXCEPTION",
+        19 => "NOT_ENOUGH_REPLICAS",
+        20 => "NOT_ENOUGH_REPLICAS_AFTER_APPEND",
+        29 => "TOPIC_AUTHORIZATION_FAILED",
+        _ => return Err(io::Error::other(format!("Kafka error {code}"))),
+    };
+    Err(io::Error::other(format!("Kafka error {code} ({name})")))
+}
+
+fn put_string(out: &mut Vec<u8>, text: &str) {
+    out.put_i16(text.len() as i16);
+    out.put_slice(text.as_bytes());
+}
+
+/// A null string is read as empty.
+fn get_string(body: &mut Bytes) -> io::Result<String> {
+    let length = usize::try_from(body.try_get_i16()?).unwrap_or(0);
+    if length > body.len() {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(String::from_utf8_lossy(&body.split_to(length)).into_owned())
+}
+
+/// The bytes, after their length as a zigzag varint.
+fn put_varint_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    let mut rest = bytes.len() << 1;
+    while rest >= 0x80 {
+        out.put_u8(rest as u8 | 0x80);
+        rest >>= 7;
+    }
+    out.put_u8(rest as u8);
+    out.put_slice(bytes);
+}

@@ -1,0 +1,316 @@
+//! Delivery to NATS and Kafka when the broker denies, hangs, throttles or changes. Both brokers are mocks.
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tenfour_gateway::events::{EventTarget, EventTargets, EventsConfig, SendError};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{Instant, sleep, timeout};
+
+type Shared<T> = Arc<Mutex<T>>;
+
+/// Serves each connection in a task of its own.
+async fn listen<T, F>(state: &Shared<T>, serve: fn(TcpStream, Shared<T>) -> F) -> SocketAddr
+where
+    T: Send + 'static,
+    F: Future<Output = io::Result<()>> + Send + 'static,
+{
+    let (listener, state) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), state.clone());
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(serve(stream, state.clone()));
+        }
+    });
+    address
+}
+
+struct Producer(EventTargets);
+
+impl Producer {
+    fn new(target: EventTarget) -> Self {
+        let config = EventsConfig { region: "r".into(), targets: vec![("t".into(), target)] };
+        Self(EventTargets::new(&config).unwrap())
+    }
+
+    /// Sends an event whose key and body are the same.
+    async fn send(&self, event: &str) -> Result<(), SendError> {
+        self.0.send("t", event, event.to_owned().into()).await
+    }
+}
+
+/// A NATS server. By default its user may only publish to `events`.
+#[derive(Default)]
+struct Nats {
+    denies_publish: bool,
+    allows_subscribe: bool,
+    /// The reply to every request.
+    reply: &'static str,
+    published: Vec<String>,
+    /// Connections that were opened before this was last raised are closed as stale.
+    generation: u32,
+}
+
+async fn serve_nats(stream: TcpStream, state: Shared<Nats>) -> io::Result<()> {
+    let (mut stream, generation) = (BufReader::new(stream), state.lock().generation);
+    stream.write_all(b"INFO {\"headers\":true}\r\n").await?;
+    loop {
+        let (mut line, mut payload) = (String::new(), String::new());
+        if stream.read_line(&mut line).await? == 0 {
+            return Ok(());
+        }
+        if line.starts_with("PUB ") {
+            stream.read_line(&mut payload).await?;
+        }
+        if state.lock().generation != generation {
+            return stream.write_all(b"-ERR 'Stale Connection'\r\n").await;
+        }
+        let response = {
+            let mut state = state.lock();
+            let denied = |what: &str, subject: &str| {
+                format!("-ERR 'Permissions Violation for {what} to \"{subject}\"'\r\n")
+            };
+            match line.split_whitespace().collect::<Vec<_>>()[..] {
+                ["CONNECT", options] if !options.contains("\"pass\":\"p@ss\"") => {
+                    "-ERR 'Authorization Violation'\r\n".into()
+                }
+                ["PING"] => "PING\r\nPONG\r\n".to_owned(),
+                ["SUB", subject, _] if !state.allows_subscribe => denied("Subscription", subject),
+                ["PUB", subject, ..] if state.denies_publish || subject != "events" => {
+                    denied("Publish", subject)
+                }
+                ["PUB", _, _] => {
+                    state.published.push(payload.trim_end().to_owned());
+                    String::new()
+                }
+                ["PUB", _, inbox, _] => {
+                    state.published.push(payload.trim_end().to_owned());
+                    format!("MSG {inbox} 1 {}\r\n{}\r\n", state.reply.len(), state.reply)
+                }
+                _ => String::new(),
+            }
+        };
+        stream.write_all(response.as_bytes()).await?;
+    }
+}
+
+async fn nats(jetstream: bool) -> (Shared<Nats>, Producer) {
+    let state = Shared::<Nats>::default();
+    let address = format!("nats://user:p%40ss@{}", listen(&state, serve_nats).await);
+    (state, Producer::new(EventTarget::Nats { address, subject: "events".into(), jetstream }))
+}
+
+#[tokio::test]
+async fn nats_user_needs_only_the_permission_to_publish() {
+    let (server, producer) = nats(false).await;
+    producer.send("a").await.unwrap();
+    assert_eq!(server.lock().published, ["a"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_event_counts_as_delivered_while_the_nats_permission_is_revoked() {
+    let (server, producer) = nats(false).await;
+    let events: Vec<_> = (0..40).map(|number| number.to_string()).collect();
+    for is_denied in [false, true, false] {
+        server.lock().denies_publish = is_denied;
+        for outcome in futures::future::join_all(events.iter().map(|event| producer.send(event))).await {
+            assert_eq!(outcome.is_err(), is_denied, "{outcome:?}");
+            assert!(!outcome.is_err_and(|error| error.is_refusal()), "a refused event would be dropped");
+        }
+    }
+    assert_eq!(server.lock().published.len(), 80);
+}
+
+#[tokio::test]
+async fn connection_closed_while_idle_is_replaced_without_an_error() {
+    let (server, producer) = nats(false).await;
+    producer.send("a").await.unwrap();
+    server.lock().generation += 1;
+    producer.send("b").await.unwrap();
+    assert_eq!(server.lock().published, ["a", "b"]);
+}
+
+#[tokio::test]
+async fn jetstream_event_is_delivered_only_when_the_stream_acknowledges_it() {
+    let (server, producer) = nats(true).await;
+    assert!(producer.send("a").await.is_err());
+    assert!(
+        server.lock().published.is_empty(),
+        "nothing is published if the acknowledgement cannot be received"
+    );
+    server.lock().allows_subscribe = true;
+    for (reply, is_stored) in [
+        (r#"{"stream":"s","seq":1}"#, true),
+        (r#"{"error":{"description":"full"},"seq":0}"#, false),
+        ("hello", false),
+    ] {
+        server.lock().reply = reply;
+        assert_eq!(producer.send("a").await.is_ok(), is_stored, "{reply}");
+    }
+}
+
+/// A Kafka cluster with the topic `events`. Brokers are known by their ports.
+#[derive(Default)]
+struct Kafka {
+    /// The leader of each partition.
+    leaders: Vec<u16>,
+    /// This broker reads requests, and never responds.
+    hung: u16,
+    throttle_ms: i32,
+    /// Partition and record batch.
+    records: Vec<(i32, Bytes)>,
+}
+
+fn put_string(out: &mut Vec<u8>, text: &str) {
+    out.put_i16(text.len() as i16);
+    out.put_slice(text.as_bytes());
+}
+
+fn skip_string(request: &mut Bytes) {
+    let length = request.get_i16().max(0);
+    request.advance(length as usize);
+}
+
+impl Kafka {
+    /// Version 4.
+    fn metadata(&self, out: &mut Vec<u8>) {
+        let brokers: BTreeSet<i32> = self.leaders.iter().map(|port| i32::from(*port)).collect();
+        out.put_i32(0);
+        out.put_i32(brokers.len() as i32);
+        for port in brokers {
+            out.put_i32(port);
+            put_string(out, "127.0.0.1");
+            out.put_i32(port);
+            out.put_i16(-1);
+        }
+        put_string(out, "cluster");
+        out.put_i32(-1);
+        out.put_i32(1);
+        out.put_i16(0);
+        put_string(out, "events");
+        out.put_u8(0);
+        out.put_i32(self.leaders.len() as i32);
+        for (partition, leader) in (0..).zip(&self.leaders) {
+            out.put_i16(0);
+            let leader = i32::from(*leader);
+            [partition, leader, 1, leader, 1, leader].into_iter().for_each(|field| out.put_i32(field));
+        }
+    }
+
+    /// Version 7.
+    fn produce(&mut self, port: u16, mut request: Bytes, out: &mut Vec<u8>) {
+        skip_string(&mut request);
+        assert_eq!(request.get_i16(), -1, "acks=all");
+        request.advance(8);
+        skip_string(&mut request);
+        let (_, partition, length) = (request.get_i32(), request.get_i32(), request.get_i32());
+        assert_eq!(request.len(), length as usize);
+        let is_leader = self.leaders[partition as usize] == port;
+        if is_leader {
+            self.records.push((partition, request));
+        }
+        out.put_i32(1);
+        put_string(out, "events");
+        out.put_i32(1);
+        out.put_i32(partition);
+        out.put_i16(if is_leader { 0 } else { 6 });
+        out.put_bytes(0, 24);
+        out.put_i32(self.throttle_ms);
+    }
+}
+
+async fn serve_kafka(mut stream: TcpStream, state: Shared<Kafka>) -> io::Result<()> {
+    let port = stream.local_addr()?.port();
+    loop {
+        let mut request = vec![0; stream.read_u32().await? as usize];
+        stream.read_exact(&mut request).await?;
+        if state.lock().hung == port {
+            std::future::pending::<()>().await;
+        }
+        let mut request = Bytes::from(request);
+        let (api, version) = (request.get_i16(), request.get_i16());
+        let mut out = request.get_i32().to_be_bytes().to_vec();
+        skip_string(&mut request);
+        match (api, version) {
+            (0, 7) => state.lock().produce(port, request, &mut out),
+            (3, 4) => state.lock().metadata(&mut out),
+            (18, _) => {
+                out.put_i16(if version == 0 { 0 } else { 35 });
+                out.put_i32(3);
+                [0, 3, 11, 3, 0, 12, 18, 0, 0].into_iter().for_each(|field| out.put_i16(field));
+            }
+            other => panic!("unexpected request {other:?}"),
+        }
+        stream.write_all(&[&(out.len() as u32).to_be_bytes(), &out[..]].concat()).await?;
+    }
+}
+
+/// Two brokers, of which the first leads the only partition.
+async fn kafka() -> (Shared<Kafka>, [u16; 2], Producer) {
+    let state = Shared::<Kafka>::default();
+    let addresses = [listen(&state, serve_kafka).await, listen(&state, serve_kafka).await];
+    state.lock().leaders = vec![addresses[0].port()];
+    let brokers = addresses.iter().map(SocketAddr::to_string).collect();
+    let producer = Producer::new(EventTarget::Kafka { brokers, topic: "events".into() });
+    (state, addresses.map(|address| address.port()), producer)
+}
+
+#[tokio::test]
+async fn throttled_produce_is_not_sent_again_and_delays_the_next() {
+    let (cluster, _, producer) = kafka().await;
+    cluster.lock().throttle_ms = 300;
+    let started = Instant::now();
+    producer.send("first").await.unwrap();
+    producer.send("second").await.unwrap();
+    assert!(started.elapsed() >= Duration::from_millis(300));
+    let records = cluster.lock().records.clone();
+    assert_eq!(records.len(), 2);
+    // Key and value after their zigzag lengths, and no headers.
+    assert!(records[0].1.ends_with(b"\x0afirst\x0afirst\0") && records[1].1.ends_with(b"\x0csecond\0"));
+}
+
+#[tokio::test]
+async fn delivery_moves_from_a_hung_kafka_broker_to_the_new_leader() {
+    let (cluster, [first, second], producer) = kafka().await;
+    producer.send("a").await.unwrap();
+    cluster.lock().hung = first;
+    cluster.lock().leaders = vec![second];
+    // The first attempt times out, unless the metadata is due for a refresh anyway.
+    if producer.send("b").await.is_err() {
+        producer.send("b").await.unwrap();
+    }
+    assert_eq!(cluster.lock().records.len(), 2);
+}
+
+#[tokio::test]
+async fn produce_rejected_by_a_former_leader_is_not_delivered() {
+    let (cluster, [_, second], producer) = kafka().await;
+    producer.send("a").await.unwrap();
+    cluster.lock().leaders = vec![second];
+    if producer.send("b").await.is_err() {
+        producer.send("b").await.unwrap();
+    }
+    assert_eq!(cluster.lock().records.len(), 2);
+}
+
+#[tokio::test]
+async fn added_kafka_partitions_are_used() {
+    let (cluster, [_, second], producer) = kafka().await;
+    producer.send("a").await.unwrap();
+    cluster.lock().leaders.push(second);
+    let noticed = async {
+        for number in 0_u32.. {
+            producer.send(&number.to_string()).await.unwrap();
+            if cluster.lock().records.iter().any(|(partition, _)| *partition == 1) {
+                break;
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(Duration::from_secs(60), noticed).await.expect("an event goes to the new partition");
+}
