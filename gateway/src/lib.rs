@@ -10,6 +10,7 @@ pub mod counters;
 mod delivery;
 pub mod doors;
 mod duties;
+pub mod encrypt;
 mod etag;
 pub mod events;
 mod fanout;

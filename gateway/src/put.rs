@@ -19,6 +19,7 @@ use crate::fanout::{FanoutError, FullWidth, fan_out};
 use crate::gateway::Gateway;
 use crate::ops::attributes::{self, split};
 use crate::ops::now_ms;
+use crate::pack::Flight;
 use crate::points;
 use crate::shared::Shared;
 use crate::stripe::{Addressed, Encoded, memory_of};
@@ -31,6 +32,7 @@ use futures::stream::FuturesUnordered;
 use rest::Rest;
 use std::future::Future;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use tenfour_encryption::plain_bytes;
@@ -40,7 +42,7 @@ use tenfour_metadata::api::index::IndexDone;
 use tenfour_metadata::api::{IndexCommand, IndexRefusal, Part};
 use tenfour_rdma::Buffer;
 use tenfour_types::limits::{PARTS_MAX, PUT_BYTES_MAX};
-use tenfour_types::{Body, CommandId, Extent, Manifest, ObjectKey, StripeRow};
+use tenfour_types::{Body, CommandId, Extent, Manifest, MetaGroupId, ObjectKey, StripeRow};
 
 /// Stripes of one request that are written to the nodes at once.
 const WRITING_MAX: usize = 2;
@@ -59,16 +61,31 @@ impl Gateway {
             let admitted = attributes::admit(headers, self.metadata().level());
             admitted.map_err(|error| WriteError::NotYet(error.to_string()))?;
         }
-        let shared = &*self.shared;
 
         // 0. Who asks may write to this bucket, by buckets and users as this gateway knows them; step 7 is refused when they
         //    have changed since. A crash here leaves nothing.
         let authorised = self.authorise(who).await?;
+        let group = self.metadata().group_of(authorised.bucket.id, to.key());
+
+        let (summary, durable) = self.write_stripes(group, source).await?;
+
+        // 7. Stripe rows and manifest, with the precondition, in one Raft entry: this is the moment at which the PUT happens. A
+        //    crash before it was sent leaves what step 6 left; one afterwards leaves an object that is wholly there or wholly
+        //    absent, and a client that does not know which.
+        self.commit_put(who, authorised, &to, summary, durable).await
+    }
+
+    /// Steps 1 to 6: makes the bytes durable in stripes of a metadata group, without committing them.
+    pub(crate) async fn write_stripes<S: Source>(
+        &self,
+        group: MetaGroupId,
+        source: &mut S,
+    ) -> Result<(Summary, Durable), WriteError> {
+        let shared = &*self.shared;
         let key = source.data_key().cloned();
         if let Some(small) = self.packer.room(source.size(), key.as_ref()).await? {
-            return self.put_small(who, authorised, &to, source, small).await;
+            return self.write_small(group, source, small).await;
         }
-        let group = self.metadata().group_of(authorised.bucket.id, to.key());
         let lease = self.lease();
 
         let mut etag = shared.etags.begin(source.size(), Wish::of(source));
@@ -129,11 +146,7 @@ impl Gateway {
         let digested = etag.finish().await.map_err(bug)?;
         let summary = source.finish(digested).await?;
         points::reached(points::VERIFIED);
-
-        // 7. Stripe rows and manifest, with the precondition, in one Raft entry: this is the moment at which the PUT happens. A
-        //    crash before it was sent leaves what step 6 left; one afterwards leaves an object that is wholly there or wholly
-        //    absent, and a client that does not know which.
-        self.commit_put(who, authorised, &to, summary, written.durable(key.is_some())).await
+        Ok((summary, written.durable(key.is_some())))
     }
 
     async fn commit_put(
@@ -144,7 +157,7 @@ impl Gateway {
         summary: Summary,
         durable: Durable,
     ) -> Result<Stored, WriteError> {
-        let Durable { tickets, rows, extents, transports } = durable;
+        let Durable { tickets, rows, extents, transports, flight: _held } = durable;
         let modified_ms = now_ms();
         let bucket = authorised.bucket.id;
         // Of the bucket by which the command was authorised last.
@@ -287,12 +300,25 @@ impl Written {
 
 /// An object's bytes with 14 durable shards each, and nothing committed.
 #[derive(Default)]
-struct Durable {
-    tickets: Vec<StripeTicket>,
-    rows: Vec<StripeRow>,
+pub(crate) struct Durable {
+    pub(crate) tickets: Vec<StripeTicket>,
+    pub(crate) rows: Vec<StripeRow>,
     /// Where in them the object is, in its order.
-    extents: Vec<Extent>,
-    transports: Transports,
+    pub(crate) extents: Vec<Extent>,
+    pub(crate) transports: Transports,
+    /// Set for a shared stripe; held until the commit, since it paces the next one.
+    pub(crate) flight: Option<Arc<Flight>>,
+}
+
+impl Durable {
+    /// Adds the bytes that follow these.
+    pub(crate) fn append(&mut self, next: Self) {
+        self.tickets.extend(next.tickets);
+        self.rows.extend(next.rows);
+        self.extents.extend(next.extents);
+        self.transports.extend(next.transports);
+        self.flight = next.flight;
+    }
 }
 
 impl Destination {

@@ -87,6 +87,9 @@ pub const MANY_GROUPS: Level = LARGE_ANSWERS;
 /// From this level on groups of the metadata may be on some of its replicas, and move between them.
 pub const GROUPS_MOVE: Level = Level(3);
 
+/// From this level on a plaintext version can be rebound to an encrypted copy of its bytes.
+pub const ENCRYPT_IN_PLACE: Level = Level(4);
+
 /// An enum that is sent or stored, and how many variants it had when each level was complete, from [`Level::FIRST`] on.
 #[derive(Clone, Copy, Debug)]
 pub struct Grown(&'static [u32]);

@@ -135,15 +135,12 @@ where
             stored.transports.extend(reading.transports);
             Ok((stored, reading.version_id))
         }
-        Err(WriteError::Source(error)) => {
-            Err(source.failure.map_or(WriteError::Source(error).into(), OpError::Read))
-        }
-        Err(error) => Err(error.into()),
+        Err(error) => Err(source.cause_of(error)),
     }
 }
 
 /// A sink as a source.
-struct Relay<S> {
+pub(crate) struct Relay<S> {
     from: S,
     rest: Bytes,
     size: u64,
@@ -153,8 +150,13 @@ struct Relay<S> {
 }
 
 impl<S: Sink> Relay<S> {
-    fn new(from: S, size: u64, kept: Vec<ChecksumKind>) -> Self {
+    pub(crate) fn new(from: S, size: u64, kept: Vec<ChecksumKind>) -> Self {
         Self { from, rest: Bytes::new(), size, passed: 0, hashers: Some(Hashers::new(kept)), failure: None }
+    }
+
+    /// The read error behind a failed write, if there was one.
+    pub(crate) fn cause_of(self, error: WriteError) -> OpError {
+        self.failure.map_or(error.into(), OpError::Read)
     }
 
     /// Takes the first bytes, so many or all, into memory that is not the pipelines'.

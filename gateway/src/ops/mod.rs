@@ -26,7 +26,6 @@ pub mod reading;
 pub mod refusal;
 pub mod requester;
 pub mod retention;
-pub mod rewrite;
 pub mod transient;
 pub mod upload;
 pub mod upload_listing;

@@ -2,26 +2,23 @@
 //! they share that with others. The steps are those of [`super`], in another order.
 
 use super::{Durable, Source};
-use crate::commit::Authorised;
 use crate::etag::Wish;
 use crate::gateway::Gateway;
 use crate::pack::{Placed, Small};
 use crate::points;
 use crate::trace;
-use crate::transfer::{Authorise, Destination, SourceError, Stored, WriteError};
+use crate::transfer::{SourceError, Summary, WriteError};
+use tenfour_types::MetaGroupId;
 
 impl Gateway {
-    /// [`Gateway::put`] from step 1 on, of an object that [`crate::pack::Packer::room`] has given memory.
-    pub(super) async fn put_small<S: Source>(
+    /// [`Gateway::write_stripes`], of an object that [`crate::pack::Packer::room`] has given memory.
+    pub(super) async fn write_small<S: Source>(
         &self,
-        who: &dyn Authorise,
-        authorised: Authorised,
-        to: &Destination,
+        group: MetaGroupId,
         source: &mut S,
         mut small: Small,
-    ) -> Result<Stored, WriteError> {
+    ) -> Result<(Summary, Durable), WriteError> {
         let shared = &self.shared;
-        let group = self.metadata().group_of(authorised.bucket.id, to.key());
 
         // 2. All bytes, into memory of their own, which holds nobody up but this client. A crash leaves nothing.
         trace::waited("receive", shared.counters.receive.measure(fill(&mut small, source))).await?;
@@ -37,12 +34,12 @@ impl Gateway {
         let writing = shared.counters.fanout.measure(self.packer.write(group, small).done());
         let placed = trace::waited("write stripe", writing).await?;
 
-        // 7. The row and this manifest alone, with its precondition, in one command: others of the stripe commit theirs. The first one brings
-        //    the row into the table, each adds its own bytes to what lives of it; bytes of one that is refused stay garbage in it. A crash
-        //    leaves those that were committed, each wholly there, and a row for them, or none.
-        let Placed { ticket, row, extent, transports, flight: _held } = placed;
-        let durable = Durable { tickets: vec![ticket], rows: vec![row], extents: vec![extent], transports };
-        self.commit_put(who, authorised, to, summary, durable).await
+        // Step 7 commits the row and this manifest alone, with its precondition, in one command: others of the stripe commit theirs. The first one brings
+        // the row into the table, each adds its own bytes to what lives of it; bytes of one that is refused stay garbage in it. A crash
+        // leaves those that were committed, each wholly there, and a row for them, or none.
+        let Placed { ticket, row, extent, transports, flight } = placed;
+        let (tickets, rows, extents) = (vec![ticket], vec![row], vec![extent]);
+        Ok((summary, Durable { tickets, rows, extents, transports, flight: Some(flight) }))
     }
 }
 

@@ -13,19 +13,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tenfour_client::native::{CompleteOptions, Error, GetOptions, PutOptions};
 use tenfour_encryption::DataKey;
+use tenfour_gateway::GatewayConfig;
 use tenfour_gateway::http::{HttpConfig, Proxies};
 use tenfour_gateway::keys::KeysConfig;
 use tenfour_gateway::keys::home::change;
 use tenfour_gateway::keys::master::MasterKeys;
 use tenfour_gateway::ops::Backend as _;
 use tenfour_gateway::ops::encryption::EncryptionRules;
-use tenfour_gateway::ops::requester::Requester;
-use tenfour_gateway::ops::rewrite::{self, Progress, Scope};
-use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_metadata::api::{ClusterCommand, User};
 use tenfour_rdma::Provider;
+use tenfour_types::Headers;
 use tenfour_types::native::NamedPart;
-use tenfour_types::{BucketName, Headers};
 
 const SSE: &str = "x-amz-server-side-encryption";
 const SSE_KEY: &str = "x-amz-server-side-encryption-aws-kms-key-id";
@@ -69,49 +67,8 @@ async fn boto3_and_the_aws_cli_find_encryption_as_s3_has_it() {
     let gateway = cluster.gateway_with(config).await;
     let (address, serving) = serve(&gateway).await;
     scripts::run("s3_encryption.py", &[&format!("http://{address}"), ALICE.0, ALICE.1]).await;
-    what_was_stored_before_is_encrypted(&gateway, address).await;
     serving.abort();
     gateway.shutdown().await;
-}
-
-async fn what_was_stored_before_is_encrypted(gateway: &Gateway, address: SocketAddr) {
-    let ask = async |method, path: &str| {
-        let call = Call::new(method, path, ALICE).header("x-amz-meta-a", "b").header("x-amz-tagging", "c=d");
-        let has_body = method == "PUT" && path.matches('/').count() > 1;
-        let answer = call.body(if has_body { "hello" } else { "" }).send(address).await;
-        assert!(answer.status.is_success(), "{method} {path}: {}", answer.text());
-        answer
-    };
-    for path in ["/before", "/before/1", "/before/2", "/before/other"] {
-        ask("PUT", path).await;
-    }
-    let wants = Requester::new(ALICE.0, ALICE.1).wants(BucketName::new("before").unwrap(), None);
-    let mut seen = Vec::new();
-    let scope = Scope { after: Some("1".into()), ..Scope::default() };
-    let told = |progress: &Progress, failure: Option<_>| {
-        assert!(failure.is_none(), "{failure:?}");
-        seen.extend(progress.last.clone());
-    };
-    let done = rewrite::encrypt(gateway, &wants, &scope, told).await.unwrap();
-    assert_eq!((done.encrypted, done.bytes, seen), (2, 10, vec!["2".to_owned(), "other".to_owned()]));
-    assert!(!ask("GET", "/before/1").await.headers.contains_key(SSE));
-    let done = rewrite::encrypt(gateway, &wants, &Scope::default(), |_, _| {}).await.unwrap();
-    assert_eq!((done.encrypted, done.passed_over, done.failed), (1, 2, 0));
-    for path in ["/before/1", "/before/other"] {
-        let got = ask("GET", path).await;
-        let header = |name: &str| got.headers[name].to_str().unwrap();
-        assert_eq!((got.text().as_str(), header(SSE), header("x-amz-meta-a")), ("hello", "AES256", "b"));
-        assert_eq!(header("x-amz-tagging-count"), "1");
-    }
-
-    let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
-    let set = Call::new("PUT", "/before?versioning", ALICE).body(enabled).send(address).await;
-    assert_eq!(set.status, StatusCode::OK, "{}", set.text());
-    ask("PUT", "/before/version").await;
-    for encrypted in [1, 0] {
-        let done = rewrite::encrypt(gateway, &wants, &Scope::default(), |_, _| {}).await.unwrap();
-        assert_eq!((done.encrypted, done.older), (encrypted, 1), "the version in plain text stays");
-    }
 }
 
 /// Lets alice do these, besides what she may in her own buckets.

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
+mod encrypt_in_place;
 mod event_brokers;
 mod http_access;
 mod http_acls;

@@ -22,8 +22,8 @@ pub use versions::{
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::{
-    BucketId, Checksum, ChecksumKind, CommandId, ConfigVersion, ETag, Epoch, Extent, GroupId, Headers,
-    LeaseId, Manifest, MetaGroupId, ObjectKey, ShardIndex, StripeId, StripeRow, TargetId, UploadId,
+    BucketId, Checksum, ChecksumKind, CommandId, ConfigVersion, ETag, Encryption, Epoch, Extent, GroupId,
+    Headers, LeaseId, Manifest, MetaGroupId, ObjectKey, ShardIndex, StripeId, StripeRow, TargetId, UploadId,
     VersionId, VersionRef,
 };
 
@@ -239,6 +239,30 @@ pub enum IndexCommand {
         /// Look at so many at most.
         most: u32,
     },
+    /// Rebinds a plaintext version to an encrypted copy of its bytes. Its id, ETag, dates, parts and other attributes stay, and no event is recorded.
+    Encrypt {
+        /// Its bucket.
+        bucket: BucketId,
+        /// Its key.
+        key: ObjectKey,
+        /// Which version.
+        version: VersionRef,
+        /// The new bytes.
+        copy: EncryptedCopy,
+    },
+}
+
+/// The ciphertext of a version, durable but not yet committed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct EncryptedCopy {
+    /// The [`Manifest::version`] that was read. The command fails with `PreconditionFailed` if the version has another one by now.
+    pub source: CommandId,
+    /// The wrapped data key.
+    pub encryption: Encryption,
+    /// All bytes in order. No extent spans two parts of a multipart object.
+    pub extents: Vec<Extent>,
+    /// The stripes that the extents name.
+    pub stripes: Vec<StripeRow>,
 }
 
 /// A shard that has an override.

@@ -65,6 +65,7 @@ fn key_of_command(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
         | IndexCommand::CompleteVersion { bucket, key, .. }
         | IndexCommand::DeleteVersion { bucket, key, .. }
         | IndexCommand::ChangeAttributes { bucket, key, .. }
+        | IndexCommand::Encrypt { bucket, key, .. }
         | IndexCommand::Repack { bucket, key, .. } => Some((*bucket, key)),
         _ => None,
     }

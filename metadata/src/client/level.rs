@@ -59,8 +59,8 @@ impl Metadata {
         Ok(self.refresh_level().await?.level)
     }
 
-    /// Lets pass what the cluster understands.
-    pub(super) async fn allow(&self, needed: Level) -> Result<(), MetadataError> {
+    /// Fails unless the cluster is at this level, or is raised to it shortly.
+    pub async fn allow(&self, needed: Level) -> Result<(), MetadataError> {
         let until = tokio::time::Instant::now() + RAISED_WITHIN.scaled();
         while needed > self.level() {
             let level = self.refresh_level().await?.level;

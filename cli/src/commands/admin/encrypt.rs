@@ -6,9 +6,11 @@ use crate::units::ByteSize;
 use anyhow::{Context, Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::time::Duration;
+use tenfour_gateway::encrypt::{Progress, Scope};
+use tenfour_gateway::ops::OpError;
 use tenfour_gateway::ops::requester::{Requester, root};
-use tenfour_gateway::ops::rewrite::{Progress, Scope, encrypt};
 use tenfour_gateway::{Gateway, GatewayConfig};
+use tenfour_metadata::api::index::VersionEntry;
 use tenfour_rdma::Fabric;
 use tenfour_types::BucketName;
 
@@ -48,21 +50,16 @@ pub async fn run(arguments: EncryptArguments) -> Result<()> {
     };
     let bar = ProgressBar::new_spinner().with_style(ProgressStyle::with_template("{spinner} {msg}")?);
     bar.enable_steady_tick(Duration::from_millis(200));
-    let mut last = None;
+    let mut latest = Progress::default();
     let done =
-        with_gateway(config, async |gateway| rewrite(gateway, &arguments, &bar, &mut last).await).await;
+        with_gateway(config, async |gateway| rewrite(gateway, &arguments, &bar, &mut latest).await).await;
     bar.finish_and_clear();
-    let progress = done.with_context(|| match &last {
-        Some(key) => format!("not all was encrypted; go on with --after {key:?}, or begin again: what is encrypted is passed over"),
+    let progress = done.with_context(|| match &latest.resume_after {
+        Some(key) => format!("encryption is incomplete; resume with --after {key:?}, or run the command again: encrypted objects are skipped"),
+        None if latest.encrypted > 0 => "encryption is incomplete; run the command again".to_owned(),
         None => "nothing was encrypted".to_owned(),
     })?;
     println!("{}", told(&progress));
-    if progress.older > 0 {
-        println!(
-            "{} older versions are still in plain text: a version cannot be changed. Delete them, or let a lifecycle rule do it",
-            progress.older
-        );
-    }
     match progress.failed {
         0 => Ok(()),
         failed => bail!("{failed} objects could not be encrypted"),
@@ -73,7 +70,7 @@ async fn rewrite(
     gateway: &Gateway,
     arguments: &EncryptArguments,
     bar: &ProgressBar,
-    last: &mut Option<String>,
+    latest: &mut Progress,
 ) -> Result<Progress> {
     let config = gateway.metadata().refresh_config().await?;
     let root = root(&config).context("the cluster has no root user")?;
@@ -84,19 +81,19 @@ async fn rewrite(
         after: arguments.after.clone(),
         bandwidth: arguments.bandwidth.map(|size| size.0),
     };
-    let told = |progress: &Progress, failure: Option<tenfour_gateway::ops::OpError>| {
+    let report = |progress: &Progress, version: &VersionEntry, failure: Option<OpError>| {
         if let Some(failure) = failure {
-            bar.suspend(|| eprintln!("{}: {failure}", progress.last.as_deref().unwrap_or_default()));
+            bar.suspend(|| eprintln!("{} (version {}): {failure}", version.key, version.attributes.id));
         }
         bar.set_message(told(progress));
-        last.clone_from(&progress.last);
+        latest.clone_from(progress);
     };
-    Ok(encrypt(gateway, &wants, &scope, told).await?)
+    Ok(gateway.encrypt_bucket(&wants, &scope, report).await?)
 }
 
 fn told(progress: &Progress) -> String {
-    let Progress { encrypted, bytes, passed_over, .. } = progress;
-    format!("{encrypted} objects encrypted ({}), {passed_over} were already", ByteSize(*bytes))
+    let Progress { encrypted, bytes, skipped, .. } = progress;
+    format!("{encrypted} objects encrypted ({}), {skipped} were already", ByteSize(*bytes))
 }
 
 #[cfg(test)]
@@ -110,6 +107,6 @@ mod tests {
         let help = admin.find_subcommand_mut("encrypt").unwrap().render_long_help().to_string();
         let help: Vec<&str> = help.split_whitespace().collect();
         let help = help.join(" ");
-        assert!(help.contains("date (Last-Modified)") && help.contains("Older versions cannot be"), "{help}");
+        assert!(help.contains("Last-Modified") && help.contains("noncurrent versions"), "{help}");
     }
 }

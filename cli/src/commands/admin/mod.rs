@@ -64,8 +64,8 @@ pub enum AdminCommand {
     Explain(ExplainArguments),
     /// Encrypt the objects of a bucket that were stored in plain text, while clients go on.
     ///
-    /// Each object is copied onto itself, as by any client of S3: its date (Last-Modified) becomes that of the copy, and its metadata, tags, owner and
-    /// retention stay. Where the bucket keeps versions, the copy is a new one. Older versions cannot be changed: they stay in plain text, and are counted.
+    /// Current and noncurrent versions are encrypted in place. Version ids, ETags, Last-Modified, metadata, tags, ACLs and object locks stay as they
+    /// are, and no events are sent.
     Encrypt(EncryptArguments),
     /// Quotas of buckets and users: set, remove and show them.
     #[command(subcommand)]

@@ -156,9 +156,19 @@ impl Encrypting {
     }
 
     /// Who writes, as long as the bucket's default is the one that is followed here, and the key may be used.
-    pub(super) fn watch<'a>(&'a self, who: &'a dyn Authorise) -> Unchanged<'a> {
+    pub(crate) fn watch<'a>(&'a self, who: &'a dyn Authorise) -> Unchanged<'a> {
         let encryption = self.with.as_ref().map(|(_, encryption)| encryption);
         Unchanged::new(who, self.followed.as_ref(), self.used.as_ref().zip(encryption))
+    }
+
+    /// The wrapped data key; `None` for plaintext.
+    pub(crate) fn encryption(&self) -> Option<&Encryption> {
+        self.with.as_ref().map(|(_, encryption)| encryption)
+    }
+
+    /// Attaches the data key to a source, so that the PUT pipeline encrypts it.
+    pub(crate) fn seal<'a, S: Source>(&'a self, source: &'a mut S) -> Sealed<'a, S> {
+        Sealed { source, with: self.with.as_ref().map(|(key, encryption)| (key, encryption.kind)) }
     }
 
     /// Stores an object or a part so.
@@ -170,8 +180,7 @@ impl Encrypting {
         source: &mut S,
     ) -> Result<Stored, WriteError> {
         let who = self.watch(who);
-        let with = self.with.as_ref().map(|(key, encryption)| (key, encryption.kind));
-        let stored = backend.put(&who, to, &mut Sealed { source, with }).await;
+        let stored = backend.put(&who, to, &mut self.seal(source)).await;
         stored.map_err(|error| if who.has_changed() { WriteError::EncryptionChanged } else { error })
     }
 }

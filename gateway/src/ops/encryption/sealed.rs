@@ -10,7 +10,7 @@ use tenfour_metadata::api::{Bucket, Config};
 use tenfour_types::{BucketName, Encryption, EncryptionKind};
 
 /// The bytes of a write, and the key that they are encrypted with.
-pub(super) struct Sealed<'a, S> {
+pub(crate) struct Sealed<'a, S> {
     pub(super) source: &'a mut S,
     pub(super) with: Option<(&'a DataKey, EncryptionKind)>,
 }
@@ -52,7 +52,7 @@ impl<S: Source> Source for Sealed<'_, S> {
 
 /// Who may write, as long as the bucket's default is the one that was followed: a gateway that had not heard of a new one would else store
 /// plain text after the change was acknowledged. So would one that had not heard that the key is refused, or not for who writes.
-pub(in crate::ops) struct Unchanged<'a> {
+pub(crate) struct Unchanged<'a> {
     who: &'a dyn Authorise,
     followed: Option<&'a Option<Rule>>,
     key: Option<(&'a KeyUse, &'a Encryption)>,

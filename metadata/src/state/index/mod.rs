@@ -16,6 +16,7 @@
 
 mod conditions;
 pub(super) mod dates;
+mod encrypt;
 mod events;
 mod fate;
 mod fence;
@@ -206,6 +207,9 @@ fn run(
         }
         IndexCommand::Repack { bucket, key, version, from, to, stripes } => {
             repack::repack(group, id, lease, (*bucket, key), *version, (from, to), stripes)
+        }
+        IndexCommand::Encrypt { bucket, key, version, copy } => {
+            encrypt::encrypt(group, id, lease, (*bucket, key), *version, copy)
         }
         IndexCommand::Fence { .. }
         | IndexCommand::Watermark { .. }

@@ -215,7 +215,7 @@ fn object_parts(
 }
 
 /// The row of a part that a manifest names.
-fn part_row(table: &dyn Table, upload: UploadId, named: &PartRef) -> Result<Part, TableError> {
+pub(super) fn part_row(table: &dyn Table, upload: UploadId, named: &PartRef) -> Result<Part, TableError> {
     let row: Option<Part> = rows::get(table, Space::Parts, &keys::part(upload, named.number))?;
     row.filter(|row| row.version == named.version)
         .ok_or_else(|| TableError::Corrupt(format!("part {} of {upload} is missing", named.number)))

@@ -384,7 +384,7 @@ fn remove_kept(group: &mut Group<'_>, (bucket, key): Place<'_>, id: VersionId) {
 }
 
 /// The bytes of a version that is gone are let go when nobody reads them. There is one in a command at most: a key has one null version.
-fn retire(
+pub(super) fn retire(
     group: &mut Group<'_>,
     id: CommandId,
     (bucket, key): Place<'_>,

@@ -1,0 +1,209 @@
+//! Encrypts the plaintext versions of a bucket in place.
+//!
+//! The bytes of each version are written again as ciphertext, and one command then rebinds the version to them, provided that it still has the
+//! bytes that were read. The command carries nothing else, so concurrent changes of tags, ACLs and locks are kept. An interrupted run leaves only
+//! uncommitted stripes, which are collected; the next run skips what is already encrypted.
+
+use crate::gateway::Gateway;
+use crate::keys::Asked;
+use crate::ops::copy::Relay;
+use crate::ops::encryption::Encrypting;
+use crate::ops::encryption::by_default::Rule;
+use crate::ops::listing::{self, Page};
+use crate::ops::requester::Wants;
+use crate::ops::{Backend as _, OpError, reading};
+use crate::put::Durable;
+use crate::transfer::{OpenBucket, ReadError, Wanted};
+use std::time::Duration;
+use tenfour_metadata::api::IndexCommand;
+use tenfour_metadata::api::index::{EncryptedCopy, VersionEntry, VersionListEntry};
+use tenfour_types::level::ENCRYPT_IN_PLACE;
+use tenfour_types::limits::{LIST_KEYS_MAX, PUT_BYTES_MAX};
+use tenfour_types::{Checksum, ObjectKey, Scaled, VersionRef};
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// Attempts per version, if errors are transient.
+const ATTEMPTS_MAX: u32 = 5;
+/// Delay before the second attempt; it doubles.
+const FIRST_BACKOFF: Duration = Duration::from_millis(500);
+
+/// Selects the objects to encrypt.
+#[derive(Clone, Debug, Default)]
+pub struct Scope {
+    /// Only keys with this prefix.
+    pub prefix: String,
+    /// Only keys after this one.
+    pub after: Option<String>,
+    /// Rate limit in bytes per second.
+    pub bandwidth: Option<u64>,
+}
+
+/// Progress of a run. Current and noncurrent versions count alike; delete markers do not count.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// Versions encrypted by this run.
+    pub encrypted: u64,
+    /// Their total size.
+    pub bytes: u64,
+    /// Versions that were already encrypted, or were replaced or deleted during the run.
+    pub skipped: u64,
+    /// Versions that are still plaintext because of an error.
+    pub failed: u64,
+    /// All versions of all keys up to this one are done, and none of them failed.
+    pub resume_after: Option<String>,
+}
+
+impl Gateway {
+    /// Encrypts with the bucket's default encryption, or with SSE-S3 if it has none. `report` is called after each version, with the error if that
+    /// version failed.
+    pub async fn encrypt_bucket(
+        &self,
+        wants: &Wants,
+        scope: &Scope,
+        mut report: impl FnMut(&Progress, &VersionEntry, Option<OpError>),
+    ) -> Result<Progress, OpError> {
+        let allowed = self.metadata().allow(ENCRYPT_IN_PLACE).await;
+        allowed.map_err(|error| OpError::NotYet(error.to_string()))?;
+        let config = self.refresh_config().await?;
+        let bucket = wants.bucket_now(self).await?;
+        let mode = Rule::of(&config.settings_of(bucket.id)).unwrap_or_default().asked();
+        let (started, mut progress) = (Instant::now(), Progress::default());
+        let page = Page { prefix: scope.prefix.clone(), most: LIST_KEYS_MAX as u32, ..Page::default() };
+        let mut marker = scope.after.clone().map(|key| (key, None));
+        loop {
+            let listed = listing::versions(self, wants, &page, marker.clone()).await?;
+            let is_last = !listed.more || listed.entries.is_empty();
+            for entry in listed.entries {
+                let VersionListEntry::Version(entry) = entry else { continue };
+                let previous = marker.replace((entry.key.clone(), Some(VersionRef::Id(entry.attributes.id))));
+                if let Some((key, _)) = previous.filter(|(key, _)| *key != entry.key && progress.failed == 0)
+                {
+                    progress.resume_after = Some(key);
+                }
+                if entry.attributes.is_marker {
+                    continue;
+                }
+                let outcome = self.encrypt_with_retries(wants, &mode, &entry).await;
+                match outcome {
+                    Ok(true) => {
+                        progress.encrypted += 1;
+                        progress.bytes += entry.size;
+                    }
+                    Ok(false) => progress.skipped += 1,
+                    Err(_) => progress.failed += 1,
+                }
+                report(&progress, &entry, outcome.err());
+                if let Some(bandwidth) = scope.bandwidth.filter(|bandwidth| *bandwidth > 0) {
+                    sleep_until(started + Duration::from_secs_f64(progress.bytes as f64 / bandwidth as f64))
+                        .await;
+                }
+            }
+            if is_last {
+                return Ok(progress);
+            }
+        }
+    }
+
+    /// Returns false if the version was skipped.
+    async fn encrypt_with_retries(
+        &self,
+        wants: &Wants,
+        mode: &Asked,
+        entry: &VersionEntry,
+    ) -> Result<bool, OpError> {
+        if entry.attributes.encryption.is_some() {
+            return Ok(false);
+        }
+        let (mut attempt, mut backoff) = (1, FIRST_BACKOFF.scaled());
+        loop {
+            match self.encrypt_version(wants, mode, entry).await {
+                Err(error) if is_gone(&error) => return Ok(false),
+                Err(error) if error.is_retryable() && attempt < ATTEMPTS_MAX => sleep(backoff).await,
+                outcome => return outcome,
+            }
+            (attempt, backoff) = (attempt + 1, backoff * 2);
+        }
+    }
+
+    async fn encrypt_version(
+        &self,
+        wants: &Wants,
+        mode: &Asked,
+        entry: &VersionEntry,
+    ) -> Result<bool, OpError> {
+        let key = ObjectKey::new(&entry.key).map_err(|error| OpError::Invalid(error.to_string()))?;
+        let id = entry.attributes.id;
+        let version = if id.is_null() { VersionRef::Null } else { VersionRef::Id(id) };
+        // The null version may have been overwritten since it was listed, possibly with plaintext again.
+        let head = self.get_version(wants, &key, Some(version), Wanted::Head).await?;
+        let source = head.manifest.version;
+        if head.attributes.encryption.is_some() {
+            return Ok(false);
+        }
+        // The rows of all new stripes must fit into one Raft entry.
+        if head.manifest.size > PUT_BYTES_MAX {
+            return Err(OpError::Invalid(
+                "objects of more than 5 GiB cannot be encrypted in place".to_owned(),
+            ));
+        }
+
+        // Size and checksums of each part. Parts are written separately, since an extent cannot span two of them.
+        let mut parts: Vec<(u64, Vec<Checksum>)> = Vec::new();
+        let (mut after, mut more) = (0, head.parts.is_some());
+        if !more {
+            parts.push((head.manifest.size, head.manifest.checksums.clone()));
+        }
+        while more {
+            let of = (source, head.attributes.id);
+            let page = reading::parts(self, wants, &key, of, after, LIST_KEYS_MAX as u32).await?;
+            (after, more) = (page.parts.last().map_or(after, |part| part.number), page.more);
+            parts.extend(page.parts.into_iter().map(|part| (part.size, part.checksums)));
+        }
+        drop(head);
+
+        let encrypting = Encrypting::new(self, wants, Some(mode.clone())).await?;
+        let encryption = encrypting.encryption().ok_or_else(|| OpError::unexpected("a data key request"))?;
+        let who = encrypting.watch(wants);
+        let authorised = self.authorise(&who).await.map_err(ReadError::from)?;
+        let bucket = authorised.bucket.id;
+        let group = self.metadata().group_of(bucket, &key);
+        let (mut written, mut offset) = (Durable::default(), 0);
+        for (size, checksums) in parts.into_iter().filter(|(size, _)| *size > 0) {
+            let range = Wanted::From(offset, Some(offset + size));
+            offset += size;
+            let reading = self.get_version(wants, &key, Some(version), range).await?;
+            if reading.manifest.version != source {
+                return Err(OpError::PreconditionFailed);
+            }
+            let mut relay = Relay::new(reading.body, size, checksums.iter().map(|sum| sum.kind).collect());
+            let outcome = self.write_stripes(group, &mut encrypting.seal(&mut relay)).await;
+            let (summary, durable) = outcome.map_err(|error| relay.cause_of(error))?;
+            // The plaintext is about to be released, and it is the only other copy.
+            if summary.checksums != checksums {
+                return Err(OpError::ChecksumMismatch("checksum"));
+            }
+            written.append(durable);
+        }
+
+        let Durable { tickets, rows: stripes, extents, .. } = written;
+        let copy = EncryptedCopy { source, encryption: encryption.clone(), extents, stripes };
+        let command = |_: &OpenBucket, _| IndexCommand::Encrypt {
+            bucket,
+            key: key.clone(),
+            version,
+            copy: copy.clone(),
+        };
+        self.commit_stripes(&who, authorised, &key, Some(bucket), tickets, command).await?;
+        Ok(true)
+    }
+}
+
+/// Whether a client replaced or deleted the version.
+fn is_gone(error: &OpError) -> bool {
+    matches!(
+        error,
+        OpError::PreconditionFailed
+            | OpError::NoSuchKey
+            | OpError::Read(ReadError::NoSuchVersion | ReadError::Marker { .. } | ReadError::Range { .. })
+    )
+}

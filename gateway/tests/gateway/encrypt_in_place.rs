@@ -1,0 +1,261 @@
+//! `tenfour admin encrypt`: versions are encrypted in place, and clients see no other change.
+
+use crate::support::client::{Answer, Call};
+use crate::support::front::serve;
+use crate::support::harness::{Cluster, Root, assert_same, pattern, put};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tenfour_encryption::DataKey;
+use tenfour_gateway::commit::CommitError;
+use tenfour_gateway::encrypt::{Progress, Scope};
+use tenfour_gateway::keys::KeysConfig;
+use tenfour_gateway::keys::master::MasterKeys;
+use tenfour_gateway::ops::requester::{Requester, Wants};
+use tenfour_gateway::transfer::{OpenBucket, Wanted};
+use tenfour_gateway::{Gateway, GatewayConfig};
+use tenfour_metadata::api::index::EncryptedCopy;
+use tenfour_metadata::api::{IndexAnswer, IndexCommand, IndexQuery, IndexRefusal};
+use tenfour_types::{BucketName, Encryption, EncryptionKind, ObjectKey, StripeId, VersionRef};
+use tokio::time::{sleep, timeout};
+
+const ROOT: (&str, &str) = ("root", "secret");
+const SSE: &str = "x-amz-server-side-encryption";
+
+struct Setup {
+    cluster: Cluster,
+    gateway: Gateway,
+    address: SocketAddr,
+}
+
+impl Setup {
+    async fn start() -> Self {
+        let cluster = Cluster::start(14, 1).await;
+        let keys = KeysConfig { masters: MasterKeys::one(&DataKey::random()), ..KeysConfig::default() };
+        let gateway = cluster.gateway_with(GatewayConfig { keys, ..cluster.gateway_config() }).await;
+        let (address, _) = serve(&gateway).await;
+        Self { cluster, gateway, address }
+    }
+
+    async fn send(&self, call: Call) -> Answer {
+        let answer = call.send(self.address).await;
+        assert!(answer.status.is_success(), "{} {}: {}", call.method, call.path, answer.text());
+        answer
+    }
+
+    async fn get(&self, path: &str) -> Answer {
+        self.send(Call::new("GET", path, ROOT)).await
+    }
+
+    async fn put(&self, path: &str, body: impl Into<Vec<u8>>) -> Answer {
+        let body: Vec<u8> = body.into();
+        self.send(Call::new("PUT", path, ROOT).header("content-length", &body.len().to_string()).body(body))
+            .await
+    }
+
+    async fn set_versioning(&self, status: &str) {
+        let xml = format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>");
+        self.put("/bucket?versioning", xml).await;
+    }
+
+    async fn encrypt(&self, bucket: &str, scope: &Scope) -> Progress {
+        let (wants, report) =
+            (wants(bucket), |_: &_, _: &_, error: Option<_>| assert!(error.is_none(), "{error:?}"));
+        self.gateway.encrypt_bucket(&wants, scope, report).await.unwrap()
+    }
+
+    /// Everything that a GET returns except the encryption, and whether there is any.
+    async fn observe(&self, path: &str) -> (Vec<String>, bool) {
+        let mut answer =
+            self.send(Call::new("GET", path, ROOT).header("x-amz-checksum-mode", "ENABLED")).await;
+        let is_encrypted = answer.headers.remove(SSE).is_some();
+        let varies = ["date", "x-amz-request-id", "x-amz-id-2", "x-tenfour-transport"];
+        let headers = answer.headers.iter().filter(|(name, _)| !varies.contains(&name.as_str()));
+        let mut seen: Vec<_> = headers.map(|(name, value)| format!("{name}: {value:?}")).collect();
+        seen.sort();
+        seen.push(blake3::hash(&answer.body.unwrap()).to_string());
+        (seen, is_encrypted)
+    }
+
+    /// Encrypts the bucket, and checks that the objects are encrypted, and that they and the subresources are otherwise unchanged.
+    async fn encrypt_and_compare(&self, bucket: &str, objects: &[String], subresources: &[&str]) -> Progress {
+        let mut before = Vec::new();
+        for path in objects {
+            before.push((path.as_str(), (self.observe(path).await.0, true)));
+        }
+        for path in subresources {
+            before.push((*path, self.observe(path).await));
+        }
+        let progress = self.encrypt(bucket, &Scope::default()).await;
+        for (path, expected) in before {
+            assert_eq!(self.observe(path).await, expected, "{path}");
+        }
+        progress
+    }
+
+    async fn stripe_ids(&self) -> BTreeSet<StripeId> {
+        self.cluster.stripes().await.iter().map(|row| row.id).collect()
+    }
+}
+
+fn wants(bucket: &str) -> Wants {
+    Requester::new(ROOT.0, ROOT.1).wants(BucketName::new(bucket).unwrap(), None)
+}
+
+fn version_path(path: &str, stored: &Answer) -> String {
+    format!("{path}?versionId={}", stored.headers["x-amz-version-id"].to_str().unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_versions_are_encrypted_and_none_is_added_or_lost() {
+    let setup = Setup::start().await;
+    setup.put("/bucket/k", "first").await;
+    setup.put("/bucket/empty", "").await;
+    setup.set_versioning("Enabled").await;
+    let mut objects = vec!["/bucket/k?versionId=null".to_owned(), "/bucket/empty".to_owned()];
+    for (path, bytes) in [("/bucket/k", 300_000), ("/bucket/k", 6), ("/bucket/deleted", 7)] {
+        objects.push(version_path(path, &setup.put(path, pattern(1, bytes)).await));
+    }
+    setup.send(Call::new("DELETE", "/bucket/deleted", ROOT)).await;
+    setup.set_versioning("Suspended").await;
+
+    let done = setup.encrypt_and_compare("bucket", &objects, &["/bucket?versions"]).await;
+    assert_eq!((done.encrypted, done.bytes, done.skipped), (5, 300_018, 0));
+    let again = setup.encrypt("bucket", &Scope::default()).await;
+    assert_eq!((again.encrypted, again.skipped), (0, 5));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn acls_and_locks_stay_and_default_retention_is_not_added() {
+    let setup = Setup::start().await;
+    let create = Call::new("PUT", "/locked", ROOT).header("x-amz-bucket-object-lock-enabled", "true");
+    setup.send(create.header("x-amz-object-ownership", "ObjectWriter")).await;
+    setup.send(Call::new("DELETE", "/locked?publicAccessBlock", ROOT)).await;
+    let public = Call::new("PUT", "/locked/public", ROOT).header("x-amz-acl", "public-read");
+    let public = public.header("x-amz-tagging", "a=b").header("x-amz-meta-c", "d");
+    setup.send(public.header("x-amz-storage-class", "STANDARD_IA").body("hello")).await;
+    let rule = "<Rule><DefaultRetention><Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule>";
+    let lock = format!(
+        "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>{rule}</ObjectLockConfiguration>"
+    );
+    setup.put("/locked?object-lock", lock).await;
+    let retained =
+        Call::new("PUT", "/locked/retained", ROOT).header("content-md5", "XUFAKrxLKna5cZ2REBfFkg==");
+    setup.send(retained.header("x-amz-object-lock-legal-hold", "ON").body("hello")).await;
+
+    let objects = ["/locked/public", "/locked/retained"].map(str::to_owned);
+    let subresources = ["/locked?versions", "/locked/public?acl", "/locked/public?tagging"];
+    setup.encrypt_and_compare("locked", &objects, &subresources).await;
+    assert!(setup.get("/locked/public?acl").await.text().contains("AllUsers"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
+    let setup = Setup::start().await;
+    let created = setup.send(Call::new("POST", "/bucket/k?uploads", ROOT)).await.text();
+    let upload = created.split_once("<UploadId>").and_then(|(_, rest)| rest.split_once('<')).unwrap().0;
+    let mut parts = String::new();
+    // The first part fills one stripe as plaintext, and needs two as ciphertext.
+    for (number, bytes) in [(1, 10 << 20), (7, 1000)] {
+        let path = format!("/bucket/k?partNumber={number}&uploadId={upload}");
+        let stored = setup.put(&path, pattern(number, bytes)).await;
+        let etag = stored.headers["etag"].to_str().unwrap();
+        parts += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
+    }
+    let complete = Call::new("POST", &format!("/bucket/k?uploadId={upload}"), ROOT);
+    setup.send(complete.body(format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>"))).await;
+    let plaintext = setup.stripe_ids().await;
+
+    let objects = ["/bucket/k", "/bucket/k?partNumber=2"].map(str::to_owned);
+    setup.encrypt_and_compare("bucket", &objects, &["/bucket?versions", "/bucket?uploads"]).await;
+    let released = async {
+        while !setup.stripe_ids().await.is_disjoint(&plaintext) {
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(Duration::from_secs(60), released).await.expect("the plaintext stripes are released");
+    assert_eq!(setup.get("/bucket/k?partNumber=2").await.body.unwrap(), pattern(7, 1000));
+
+    setup.send(Call::new("DELETE", "/bucket/k", ROOT)).await;
+    let emptied = async {
+        while !setup.stripe_ids().await.is_empty() {
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(Duration::from_secs(60), emptied).await.expect("the encrypted stripes are released");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tags_set_during_encryption_stay() {
+    let setup = Setup::start().await;
+    setup.put("/bucket/k", pattern(1, 1 << 20)).await;
+    // Shard writes are slow, and tagging needs none.
+    (0..14).for_each(|node| setup.cluster.slow_disk(node, Duration::from_millis(300)));
+    let tagging = async {
+        while setup.gateway.counters().encrypted_bytes.load(Ordering::Relaxed) == 0 {
+            sleep(Duration::from_millis(1)).await;
+        }
+        let tags = "<Tagging><TagSet><Tag><Key>set</Key><Value>meanwhile</Value></Tag></TagSet></Tagging>";
+        setup.put("/bucket/k?tagging", tags).await;
+    };
+    let scope = Scope::default();
+    let ((), done) = tokio::join!(tagging, setup.encrypt("bucket", &scope));
+    assert_eq!(done.encrypted, 1);
+    assert!(setup.get("/bucket/k?tagging").await.text().contains("meanwhile"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reader_that_opened_the_plaintext_is_never_directed_to_ciphertext() {
+    let setup = Setup::start().await;
+    let (gateway, key) = (&setup.gateway, ObjectKey::new("k").unwrap());
+    put(gateway, "k", pattern(1, 300_000)).await.unwrap();
+    let reading = gateway.get(&Root, &key, Wanted::All).await.unwrap();
+    // What a reader asks when it runs out of segments, or resumes after a pause.
+    let segments = async || {
+        let (version, range) = (reading.manifest.version, (0, u64::MAX));
+        let query = |bucket: &OpenBucket| {
+            let query = IndexQuery::Segments { bucket: bucket.id, key: key.clone(), version, range };
+            (gateway.metadata().group_of(bucket.id, &key), query)
+        };
+        gateway.index_query(&Root, query).await.unwrap()
+    };
+    let before = segments().await;
+    assert!(matches!(&before, IndexAnswer::Segments(Some(found)) if !found.is_empty()));
+    assert_eq!(setup.encrypt("bucket", &Scope::default()).await.encrypted, 1);
+    assert_eq!(segments().await, before);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copy_of_an_overwritten_version_is_rejected() {
+    let setup = Setup::start().await;
+    let (gateway, key) = (&setup.gateway, ObjectKey::new("k").unwrap());
+    let source = put(gateway, "k", Vec::new()).await.unwrap().version;
+    put(gateway, "k", b"newer".to_vec()).await.unwrap();
+    let (kind, data_key, key_id) = (EncryptionKind::S3, vec![1], "default".to_owned());
+    let encryption = Encryption { kind, data_key, key_id, context: None, bucket_key: false };
+    let copy = EncryptedCopy { source, encryption, extents: Vec::new(), stripes: Vec::new() };
+    let command = |bucket: &OpenBucket, _| IndexCommand::Encrypt {
+        bucket: bucket.id,
+        key: key.clone(),
+        version: VersionRef::Null,
+        copy: copy.clone(),
+    };
+    let rejected = CommitError::Refused(IndexRefusal::PreconditionFailed);
+    assert_eq!(gateway.commit(&Root, &key, command).await, Err(rejected));
+    assert_same(gateway, "k", b"newer").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn run_resumes_after_the_last_key_whose_versions_are_all_done() {
+    let setup = Setup::start().await;
+    setup.set_versioning("Enabled").await;
+    for key in ["a", "b", "b", "c"] {
+        setup.put(&format!("/bucket/{key}"), "hello").await;
+    }
+    let (scope, mut checkpoints) = (Scope { after: Some("a".into()), ..Scope::default() }, Vec::new());
+    let report = |progress: &Progress, _: &_, _| checkpoints.push(progress.resume_after.clone());
+    setup.gateway.encrypt_bucket(&wants("bucket"), &scope, report).await.unwrap();
+    assert_eq!(checkpoints, ["a", "a", "b"].map(|key| Some(key.to_owned())));
+    assert!(!setup.observe("/bucket/a").await.1);
+}

@@ -1,0 +1,68 @@
+//! Rebinds a plaintext version to an encrypted copy of its bytes.
+//!
+//! Unlike repacking, this gives the manifest a new `version` and retires the old one as an overwrite does. Readers look up segments by that
+//! field, and one that opened the plaintext must never be directed to ciphertext. Clients do not see the field.
+
+use super::query::part_row;
+use super::versions::{self, Found};
+use super::{Group, check_place, malformed, refuse, stripes};
+use crate::api::index::{EncryptedCopy, IndexDone, IndexRefusal, IndexReply, Part};
+use crate::state::keys;
+use crate::state::rows::{self, LeaseRow};
+use crate::table::{Space, TableError};
+use tenfour_types::{Body, BucketId, CommandId, Extent, ObjectKey, PartRef, UploadId, VersionRef};
+
+pub(super) fn encrypt(
+    group: &mut Group<'_>,
+    id: CommandId,
+    lease: &LeaseRow,
+    place: (BucketId, &ObjectKey),
+    version: VersionRef,
+    copy: &EncryptedCopy,
+) -> Result<IndexReply, TableError> {
+    refuse!(check_place(group, place)?);
+    let is_source = |Found { row, .. }: &Found| {
+        row.manifest.version == copy.source
+            && !row.attributes.is_marker
+            && row.attributes.encryption.is_none()
+    };
+    let Some(found) = versions::find(group.table, place, Some(version))?.filter(is_source) else {
+        return Ok(Err(IndexRefusal::PreconditionFailed));
+    };
+    let Found { row: old, is_current } = found;
+    let admitted =
+        refuse!(stripes::check(group, id, lease, old.manifest.size, &copy.extents, &copy.stripes)?);
+
+    let mut new = old.clone();
+    new.attributes.encryption = Some(Box::new(copy.encryption.clone()));
+    new.manifest.version = id;
+    match &mut new.manifest.body {
+        Body::Extents(extents) => extents.clone_from(&copy.extents),
+        // The old part rows belong to the retired manifest, so the new ones go under another upload id.
+        Body::Parts { upload, parts } => {
+            for (named, extents) in parts.iter().zip(refuse!(split_by_part(&copy.extents, parts))) {
+                let part = Part { extents, ..part_row(group.table, *upload, named)? };
+                rows::put(group.table, Space::Parts, keys::part(UploadId(id), part.number), &part)?;
+            }
+            *upload = UploadId(id);
+        }
+    }
+    admitted.write(group.table)?;
+    new.put(group.table, new.key_at(place, is_current))?;
+    versions::retire(group, id, place, old)?;
+    Ok(Ok(IndexDone::Done))
+}
+
+fn split_by_part(extents: &[Extent], parts: &[PartRef]) -> Result<Vec<Vec<Extent>>, IndexRefusal> {
+    let mut extents = extents.iter();
+    let take = |part: &PartRef| {
+        let (mut taken, mut missing) = (Vec::new(), part.bytes);
+        while missing > 0 {
+            let extent = extents.next()?;
+            missing = missing.checked_sub(extent.bytes.into())?;
+            taken.push(*extent);
+        }
+        Some(taken)
+    };
+    parts.iter().map(take).collect::<Option<_>>().ok_or_else(|| malformed("an extent spans two parts"))
+}
