@@ -90,6 +90,9 @@ pub const GROUPS_MOVE: Level = Level(3);
 /// From this level on, nodes store the cluster's [`Topology`](crate::shard_service::Topology) on their disks.
 pub const STORED_TOPOLOGY: Level = Level(4);
 
+/// From this level on a plaintext version can be rebound to an encrypted copy of its bytes.
+pub const ENCRYPT_IN_PLACE: Level = Level(4);
+
 /// An enum that is sent or stored, and how many variants it had when each level was complete, from [`Level::FIRST`] on.
 #[derive(Clone, Copy, Debug)]
 pub struct Grown(&'static [u32]);
