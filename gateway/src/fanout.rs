@@ -23,7 +23,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tenfour_placement::ClusterMap;
+use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_rdma::Frozen;
 use tenfour_types::Scaled;
 use tenfour_types::limits::TOTAL_SHARDS;
@@ -168,7 +168,7 @@ struct Fanout<'a> {
     map: Arc<ClusterMap>,
     placement: Placement,
     /// No more than this is asked of the placement's spread later on.
-    least: usize,
+    least: Tolerance,
     stripe: &'a Addressed,
     inbox: Arc<Inbox<StoreAnswer>>,
     attempts: Vec<Attempt<'a>>,

@@ -27,6 +27,7 @@ mod ranking;
 mod redundancy;
 mod room;
 mod spread;
+mod tolerance;
 
 pub use count::{default_group_count, group_count_max, group_count_to_ask_for};
 pub use difference::{DifferenceError, MapDifference};
@@ -35,7 +36,8 @@ pub use map::{ClusterMap, Node, NodeState, PlacementGroup, Slot, Target, TargetS
 pub use moves::{Move, diff};
 pub use plan::{plan, rebalance, refill};
 pub use redundancy::{Redundancy, nodes_to_lose, nodes_to_lose_at_least, nodes_to_lose_of};
-pub use room::{Room, room};
+pub use room::{Room, room, room_on_disks};
+pub use tolerance::Tolerance;
 
 /// A well mixed number of a few others (the finalizer of `SplitMix64`), the same on every machine.
 pub(crate) fn mix(numbers: &[u64]) -> u64 {

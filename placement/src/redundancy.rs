@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{NodeId, ShardIndex, StripeRow, TargetId};
 
-/// Nodes that a new stripe survives the loss of, however many disks are full; fewer only where there are too few nodes for it.
-const LOST_WHERE_FULL: usize = 2;
+/// Nodes, and disks, that a new stripe survives the loss of, however many disks are full; fewer only where there are too few for it.
+pub(crate) const LOST_WHERE_FULL: usize = 2;
 
 /// The redundancy of one stripe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,8 +50,13 @@ impl ClusterMap {
 /// How many more nodes, whichever they are, may be lost of those that hold a stripe's shards (each named once for each
 /// shard); `None` when there are fewer than 10 shards.
 pub fn nodes_to_lose(holders: impl Iterator<Item = NodeId>) -> Option<usize> {
-    let mut shards: BTreeMap<NodeId, usize> = BTreeMap::new();
-    holders.for_each(|node| *shards.entry(node).or_default() += 1);
+    losses_survived(holders)
+}
+
+/// The same for any kind of failure domain.
+pub(crate) fn losses_survived<D: Ord>(holders: impl Iterator<Item = D>) -> Option<usize> {
+    let mut shards: BTreeMap<D, usize> = BTreeMap::new();
+    holders.for_each(|domain| *shards.entry(domain).or_default() += 1);
     let mut spare = shards.values().sum::<usize>().checked_sub(DATA_SHARDS)?;
     let mut fullest: Vec<usize> = shards.into_values().collect();
     fullest.sort_unstable_by(|a, b| b.cmp(a));

@@ -4,6 +4,7 @@
 //! the nodes with room allow, down to what each has to survive ([`nodes_to_lose_at_least`]); then PUTs are refused, whatever is free on the others.
 
 use crate::redundancy::{nodes_to_lose_at_least, nodes_to_lose_of};
+use crate::tolerance::Tolerance;
 use tenfour_types::limits::TOTAL_SHARDS;
 
 /// Bytes of shards that can still be stored.
@@ -17,13 +18,42 @@ pub struct Room {
 
 /// The room on nodes that have so many bytes free each, full ones among them.
 pub fn room(free: &[u64]) -> Room {
-    let (widest, last) = (nodes_to_lose_of(free.len()), nodes_to_lose_at_least(free.len()));
+    room_between(free, nodes_to_lose_of(free.len()), nodes_to_lose_at_least(free.len()))
+}
+
+/// The same, given the free bytes of each disk of each node. In small clusters a few full disks can stop writes although every node has
+/// free space, because stripes must also keep the [floor](Tolerance::floor) for disks.
+pub fn room_on_disks(free: &[Vec<u64>]) -> Room {
+    let sum = |disks: &Vec<u64>| disks.iter().copied().fold(0, u64::saturating_add);
+    let by_nodes = room(&free.iter().map(sum).collect::<Vec<_>>());
+    let widest = Tolerance::of_layout(&free.iter().map(Vec::len).collect::<Vec<_>>());
+    if widest.disks == widest.nodes {
+        return by_nodes;
+    }
+    let floor = widest.floor();
+    let by_disks = room_between(&free.concat(), widest.disks, floor.disks);
+    // Each estimate ignores the other's limit, and the disks with free space may all be in one node.
+    let fits = |shard_bytes: u64| {
+        let limit = |shards: usize| shard_bytes.saturating_mul(shards as u64);
+        let on_node = |disks: &Vec<u64>| {
+            let on_disks = disks.iter().map(|free| limit(floor.shards_per_disk()).min(*free));
+            on_disks.fold(0, u64::saturating_add).min(limit(floor.shards_per_node()))
+        };
+        free.iter().map(on_node).fold(0, u64::saturating_add) >= limit(TOTAL_SHARDS)
+    };
+    let estimate = by_nodes.shard_bytes.min(by_disks.shard_bytes);
+    let shard_bytes = highest(estimate / TOTAL_SHARDS as u64, fits) * TOTAL_SHARDS as u64;
+    Room { shard_bytes, widest_bytes: shard_bytes.min(by_nodes.widest_bytes).min(by_disks.widest_bytes) }
+}
+
+/// The room in failure domains of one kind, while stripes survive the loss of `widest` of them, and of `last`.
+fn room_between(free: &[u64], widest: usize, last: usize) -> Room {
     let mut left = free.to_vec();
     left.sort_unstable_by(|a, b| b.cmp(a));
     let mut room = Room::default();
     while !left.is_empty() && nodes_to_lose_of(left.len()) >= last {
         room.shard_bytes = room.shard_bytes.saturating_add(fill(&mut left));
-        if nodes_to_lose_of(left.len()) == widest {
+        if nodes_to_lose_of(left.len()) >= widest {
             room.widest_bytes = room.shard_bytes;
         }
         // The last one is full. Of 14 or more only so many are not that the others cannot do without it.
@@ -96,6 +126,18 @@ mod tests {
         // Of few nodes less is asked.
         assert_eq!(room(&[100; 3]).shard_bytes, 21 * 14);
         assert_eq!((room(&[]), room(&[140]).shard_bytes), (Room::default(), 140));
+    }
+
+    #[test]
+    fn full_disks_limit_capacity_although_every_node_has_free_space() {
+        let left = |free: &[&[u64]]| {
+            room_on_disks(&free.iter().map(|disks| disks.to_vec()).collect::<Vec<_>>()).shard_bytes
+        };
+        assert_eq!(left(&[&[700; 4]]), 2800);
+        assert_eq!(left(&[&[0, 700, 700, 700]]), 0, "three disks survive no loss");
+        assert_eq!(left(&[&[0, 700, 700, 700, 700]]), 2800);
+        assert_eq!(left(&[&[0, 700, 700]]), 1400, "there was no tolerance to keep");
+        assert_eq!(left(&[&[700; 8], &[700, 0], &[700, 0], &[700, 0]]), 0);
     }
 
     /// Stripe by stripe as they are written: over all nodes with room, the emptiest first.

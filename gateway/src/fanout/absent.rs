@@ -1,13 +1,13 @@
 //! Which targets a stripe cannot have now, and how far that may narrow it.
 //!
 //! A stripe goes to as many nodes as there are. Nodes that are away, late or failing leave it fewer, and it is written all the same. Disks that are full
-//! leave it fewer too, but no fewer than it takes to survive what [`nodes_to_lose_at_least`] says: objects that the next lost node would take with it are
+//! leave it fewer too, but no fewer than it takes to survive what [`Tolerance::floor`] says: objects that the next lost node or disk would take with it are
 //! refused, not acknowledged. A backup of the metadata is taken wherever there is room: a narrow one is better than none.
 
 use super::FanoutError;
 use crate::nodes::{Nodes, View, Why};
-use std::collections::{BTreeMap, BTreeSet};
-use tenfour_placement::{ClusterMap, nodes_to_lose, nodes_to_lose_at_least, nodes_to_lose_of};
+use std::collections::BTreeMap;
+use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{MetaGroupId, NodeId, StripeId, TargetId};
 
@@ -21,8 +21,8 @@ pub(super) struct Absent<'a> {
     view: View,
     /// Those that are late or refuse for another reason than that they are full count as well.
     strict: bool,
-    /// The stripe has to survive the loss of so many nodes at the most.
-    least_max: usize,
+    /// Upper bound of [`Self::least`].
+    least_max: Tolerance,
 }
 
 impl<'a> Absent<'a> {
@@ -37,13 +37,14 @@ impl<'a> Absent<'a> {
         view: View,
         strict: bool,
     ) -> Self {
-        let least_max = if stripe.meta_group == MetaGroupId::BACKUPS { 0 } else { usize::MAX };
+        let least_max =
+            if stripe.meta_group == MetaGroupId::BACKUPS { Tolerance::default() } else { Tolerance::MAX };
         Self { map, refusing: nodes.refusing(), view, strict, least_max }
     }
 
     /// Asks for no more than this. A node that is silent for a moment is no reason to refuse, once it is back, what was begun without it.
-    pub(super) fn at_most(mut self, least: usize) -> Self {
-        self.least_max = self.least_max.min(least);
+    pub(super) fn at_most(mut self, least: Tolerance) -> Self {
+        self.least_max = self.least_max.lowest(least);
         self
     }
 
@@ -60,7 +61,7 @@ impl<'a> Absent<'a> {
             return false;
         };
         if self.strict {
-            self.view.is_ready(node, target) && self.refusing.get(&target) != Some(&Why::Out)
+            self.view.is_ready(node, target) && !self.is_out(target)
         } else {
             self.view.is_connected(node)
         }
@@ -71,29 +72,44 @@ impl<'a> Absent<'a> {
         self.refusing.values().any(|why| *why == Why::Full)
     }
 
-    /// How many nodes the stripe has to survive the loss of.
-    pub(super) fn least(&self) -> usize {
-        nodes_to_lose_at_least(self.nodes_of(|target| self.answers(target))).min(self.least_max)
+    fn is_out(&self, target: TargetId) -> bool {
+        self.refusing.get(&target) == Some(&Why::Out)
     }
 
-    /// The nodes of targets that count, up to as many as a stripe has shards: more make no difference, and a cluster may have a thousand.
-    fn nodes_of(&self, counts: impl Fn(TargetId) -> bool) -> usize {
-        let mut nodes: BTreeSet<NodeId> = BTreeSet::new();
+    /// The losses that the stripe has to survive if disks are full. A slow disk on a responsive node does not lower this: shards whose
+    /// own disk is full cannot move back, so the stripe would stay narrow.
+    pub(super) fn least(&self) -> Tolerance {
+        let mut disks = self.disks_per_node(|target| self.answers(target));
+        if disks.len() < Tolerance::NODES_FOR_ANY_FLOOR {
+            let responds = |target| self.map.node_of(target).is_some_and(|node| disks.contains_key(&node));
+            disks = self.disks_per_node(responds);
+        }
+        Tolerance::of_layout(&disks.into_values().collect::<Vec<_>>()).floor().lowest(self.least_max)
+    }
+
+    /// The most shards of the stripe that one disk may take.
+    pub(super) fn shards_per_disk(&self) -> usize {
+        if self.knows_full() { self.least().shards_per_disk() } else { TOTAL_SHARDS }
+    }
+
+    /// Counts matching disks that are in service. Stops early, since further nodes make no difference and a cluster may have a thousand.
+    fn disks_per_node(&self, counts: impl Fn(TargetId) -> bool) -> BTreeMap<NodeId, usize> {
+        let mut disks: BTreeMap<NodeId, usize> = BTreeMap::new();
         for (id, target) in &self.map.targets {
-            if !nodes.contains(&target.node) && self.map.is_open(*id) && counts(*id) {
-                nodes.insert(target.node);
+            if self.map.is_open(*id) && !self.is_out(*id) && counts(*id) {
+                *disks.entry(target.node).or_default() += 1;
             }
-            if nodes.len() == TOTAL_SHARDS {
+            if disks.len() == Tolerance::NODES_FOR_ANY_FLOOR {
                 break;
             }
         }
-        nodes.len()
+        disks
     }
 
-    /// Whether there are enough nodes with room for another stripe.
+    /// Whether enough nodes and disks have free space for another stripe.
     pub(super) fn leaves_enough(&self) -> bool {
-        let with_room = self.nodes_of(|target| !self.is(target));
-        !self.knows_full() || (with_room > 0 && nodes_to_lose_of(with_room) >= self.least())
+        let with_space = || self.disks_per_node(|target| !self.is(target)).into_values().collect::<Vec<_>>();
+        !self.knows_full() || self.least().fits(&with_space())
     }
 
     /// Whether a stripe may be where these targets are; what is not decided yet is taken to be on a node of its own.
@@ -101,11 +117,12 @@ impl<'a> Absent<'a> {
         if !self.knows_full() {
             return true;
         }
-        let nobody = (0..).map(|number| NodeId(u32::MAX - number));
-        let node = |(target, nobody): (&Option<TargetId>, NodeId)| {
-            target.and_then(|target| self.map.node_of(target)).unwrap_or(nobody)
+        let location = |(target, number): (&Option<TargetId>, u32)| {
+            let known = target.and_then(|target| Some((self.map.node_of(target)?, target)));
+            known.unwrap_or((NodeId(u32::MAX - number), TargetId(0)))
         };
-        nodes_to_lose(targets.iter().zip(nobody).map(node)) >= Some(self.least())
+        let shards: Vec<_> = targets.iter().zip(0..).map(location).collect();
+        Tolerance::of(&shards).is_some_and(|tolerance| tolerance.covers(self.least()))
     }
 
     /// Says that too many disks are full, which ones, and what to do.
@@ -119,10 +136,14 @@ impl<'a> Absent<'a> {
         if full.len() > NAMED_MAX {
             names += &format!(" and {} more", full.len() - NAMED_MAX);
         }
-        let why = match self.least() {
-            0 => "there is no room for another object".to_owned(),
-            1 => "another object would not survive the loss of a node".to_owned(),
-            lost => format!("another object would not survive the loss of {lost} nodes"),
+        let Tolerance { nodes, disks } = self.least();
+        let count = |count, unit| if count == 1 { format!("a {unit}") } else { format!("{count} {unit}s") };
+        let at_risk = "another object would not survive the loss of";
+        let why = match (nodes, disks) {
+            (_, 0) => "there is no room for another object".to_owned(),
+            (0, _) => format!("{at_risk} {}", count(disks, "disk")),
+            _ if nodes == disks => format!("{at_risk} {}", count(nodes, "node")),
+            _ => format!("{at_risk} {}, or of {}", count(nodes, "node"), count(disks, "disk")),
         };
         FanoutError::Full(format!("these disks are full, and {why}: {names}"))
     }
@@ -149,7 +170,7 @@ mod tests {
             refusing: [(TargetId(0), Why::Full)].into(),
             view: View::of_connected(nodes),
             strict: nodes < 7,
-            least_max: usize::MAX,
+            least_max: Tolerance::MAX,
         };
         // Nodes 0 to 5, and two of their disks that have room.
         let targets: Vec<_> =

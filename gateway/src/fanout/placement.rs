@@ -7,7 +7,7 @@ use crate::shared::Shared;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_placement::ClusterMap;
+use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_types::Scaled;
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{GroupId, NodeId, ShardIndex, StripeId, TargetId};
@@ -29,8 +29,8 @@ const CREDITS_LOOK: Duration = Duration::from_millis(10);
 pub(super) struct Reserved {
     pub(super) map: Arc<ClusterMap>,
     pub(super) placement: Placement,
-    /// The placement was taken since it survives the loss of so many nodes, as far as any disk is full.
-    pub(super) least: usize,
+    /// The placement was taken since it survives these losses, as far as any disk is full.
+    pub(super) least: Tolerance,
     /// None only where a node has fewer slots than shards to take.
     pub(super) credits: Vec<Option<Credit>>,
 }
@@ -64,19 +64,20 @@ pub(super) struct Placement {
 
 impl Placement {
     /// A placement whose 14 targets answer, if there is one; absent ones get substitutes at once. When hardly anybody answers,
-    /// those that are slow or refused something will have to do, and some may come back in a moment. With it, how many nodes it had to survive
-    /// the loss of.
+    /// those that are slow or refused something will have to do, and some may come back in a moment. With it, the losses that it had to
+    /// survive.
     async fn choose(
         shared: &Shared,
         stripe: StripeId,
         map: &ClusterMap,
-    ) -> Result<(Self, usize), FanoutError> {
+    ) -> Result<(Self, Tolerance), FanoutError> {
         let seed = rand::random();
         let give_up = Instant::now() + PLACEMENT_WAIT.scaled();
         loop {
             for strict in [true, false] {
                 let absent = Absent::now(stripe, map, &shared.nodes, strict);
-                let placement = Self::among(map, |target| absent.is(target), &shared.nodes.fill(), seed);
+                let (fill, per_disk) = (shared.nodes.fill(), absent.shards_per_disk());
+                let placement = Self::among(map, |target| absent.is(target), &fill, per_disk, seed);
                 if let Some(placement) =
                     placement.filter(|placement| absent.allows(&placement.first.map(Some)))
                 {
@@ -95,7 +96,14 @@ impl Placement {
     }
 
     /// Of a few placement groups the one with the fewest targets absent, and among these one without targets that are fuller than the others.
-    fn among(map: &ClusterMap, is_absent: impl Fn(TargetId) -> bool, fill: &Fill, seed: u64) -> Option<Self> {
+    /// No disk gets more than `per_disk` shards.
+    fn among(
+        map: &ClusterMap,
+        is_absent: impl Fn(TargetId) -> bool,
+        fill: &Fill,
+        per_disk: usize,
+        seed: u64,
+    ) -> Option<Self> {
         let mut best: Option<(GroupId, Vec<ShardIndex>, u64)> = None;
         for attempt in 0..FULLER_GROUPS_TRIED_MAX {
             if attempt >= GROUPS_TRIED_MAX && best.as_ref().is_none_or(|(_, absent, _)| !absent.is_empty()) {
@@ -120,15 +128,23 @@ impl Placement {
         let mut first = home;
         let crowded = map.crowded(&home, |target| !is_absent(target));
         absent.extend(crowded.into_iter().filter(|index| !is_absent(home[index.get()])));
-        if !absent.is_empty() {
-            let staying: Vec<TargetId> = ShardIndex::all()
-                .filter(|index| !absent.contains(index))
-                .map(|index| home[index.get()])
-                .collect();
-            let room = |target| if is_absent(target) { 0 } else { fill.free(target) };
-            for (index, target) in map.substitutes(&staying, &absent, room, seed)? {
-                first[index.get()] = target;
+        let mut placed: Vec<TargetId> = Vec::with_capacity(TOTAL_SHARDS);
+        let is_at_limit =
+            |placed: &[TargetId], target| placed.iter().filter(|other| **other == target).count() >= per_disk;
+        for (index, target) in ShardIndex::all().zip(home) {
+            match absent.contains(&index) {
+                true => {}
+                false if is_at_limit(&placed, target) => absent.push(index),
+                false => placed.push(target),
             }
+        }
+        for index in absent {
+            let room = |target| {
+                if is_absent(target) || is_at_limit(&placed, target) { 0 } else { fill.free(target) }
+            };
+            let (_, target) = map.substitutes(&placed, &[index], room, seed)?.first().copied()?;
+            first[index.get()] = target;
+            placed.push(target);
         }
         Some(Self { group, home, first })
     }
@@ -194,7 +210,7 @@ mod tests {
         let mut fill = Fill::default();
         for number in 0.. {
             let is_full = |target: TargetId| used[&target] >= capacity(target);
-            let placement = Placement::among(map, is_full, &fill, mix_of(number)).unwrap();
+            let placement = Placement::among(map, is_full, &fill, TOTAL_SHARDS, mix_of(number)).unwrap();
             let nodes: BTreeSet<_> = placement.first.iter().map(|target| map.node_of(*target)).collect();
             if nodes.len() < TOTAL_SHARDS {
                 return number;

@@ -33,11 +33,15 @@ impl Fanout<'_> {
         let tried: Vec<TargetId> = tried.map(|attempt| attempt.target).collect();
         let (others, fill, seed) = (self.others(index, &away), nodes.fill(), rand::random());
         let mut targets = self.expected();
+        targets[index.get()] = None;
+        let per_disk = away.shards_per_disk();
+        let is_at_limit =
+            move |target| targets.iter().filter(|other| **other == Some(target)).count() >= per_disk;
         let levels = [(&late, &tried[..]), (&late, &[]), (&away, &[])];
         levels.into_iter().filter(|_| away.leaves_enough()).find_map(|(absent, tried)| {
             let is_refused =
                 |target| absent.is(target) || tried.contains(&target) || self.failed.contains(&target);
-            let room = |target| if is_refused(target) { 0 } else { fill.free(target) };
+            let room = |target| if is_refused(target) || is_at_limit(target) { 0 } else { fill.free(target) };
             let (_, chosen) = self.map.substitutes(&others, &[index], room, seed)?.first().copied()?;
             targets[index.get()] = Some(chosen);
             away.allows(&targets).then_some(chosen)
@@ -74,7 +78,7 @@ impl Fanout<'_> {
         targets
     }
 
-    /// Where disks are full, shards that were late and written twice may have come to be on too few nodes after all.
+    /// Where disks are full, shards that were late and written twice may have come to be on too few nodes or disks after all.
     pub(super) fn check_spread(&self) -> Result<(), FanoutError> {
         if self.shared.nodes.refusing().is_empty() {
             return Ok(());

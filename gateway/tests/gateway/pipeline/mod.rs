@@ -7,6 +7,7 @@ mod encrypted;
 mod fabric;
 mod faults;
 mod full;
+mod full_disks;
 mod rails;
 mod repack;
 mod small;

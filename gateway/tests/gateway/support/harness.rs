@@ -12,6 +12,7 @@ use tenfour_gateway::transfer::{
     Wanted, WriteError,
 };
 use tenfour_gateway::{Gateway, GatewayConfig};
+use tenfour_metadata::api::cluster::Heartbeat;
 use tenfour_metadata::api::{Bucket, ClusterCommand, Config, IndexAnswer, IndexQuery, Precondition, User};
 use tenfour_metadata::{Metadata, MetadataConfig, MetadataServer, MetadataServerConfig};
 use tenfour_node::disk::{Faults, FaultyDisk};
@@ -52,6 +53,30 @@ impl Cluster {
     /// Nodes with two disks each: 7 and 107 are those of node 7.
     pub async fn start_with_two_disks_each(nodes: u32) -> Self {
         Self::start_as(nodes, 1, 2, false, |_, endpoints| endpoints).await
+    }
+
+    /// Nodes with several disks each: 7, 107, 207 and so on are those of node 7.
+    pub async fn start_with_disks_each(nodes: u32, disks: usize) -> Self {
+        Self::start_as(nodes, 1, disks, false, |_, endpoints| endpoints).await
+    }
+
+    /// Sends each node's heartbeat until the task is aborted or the runtime ends.
+    pub fn send_heartbeats(&self) -> tokio::task::JoinHandle<()> {
+        let heartbeat = |(id, node): (&u32, &Node)| Heartbeat {
+            node: NodeId(*id),
+            targets: node.targets(),
+            ..Heartbeat::default()
+        };
+        let heartbeats: Vec<Heartbeat> = self.nodes.iter().map(heartbeat).collect();
+        let metadata = self.metadata.clone();
+        tokio::spawn(async move {
+            loop {
+                for heartbeat in &heartbeats {
+                    let _ = metadata.heartbeat(heartbeat.clone()).await;
+                }
+                tokio::time::sleep(Duration::from_millis(200)).await;
+            }
+        })
     }
 
     /// Nodes over shared memory and TCP; `register` says what the map is told of a node's endpoints.

@@ -1,0 +1,59 @@
+//! In clusters with few nodes, full disks must not narrow a stripe so far that one lost disk takes it along.
+
+use crate::support::harness::{Cluster, assert_same, pattern, put};
+use tenfour_gateway::Gateway;
+use tenfour_gateway::transfer::WriteError;
+use tenfour_node::disk::Faults;
+use tenfour_placement::Tolerance;
+
+const OBJECT_BYTES: usize = 10 << 20;
+
+/// Fills a disk, then stores objects until one is rejected or two have shards that are not on their own disks.
+async fn fill_and_store(
+    cluster: &Cluster,
+    gateway: &Gateway,
+    disk: u32,
+    stored: &mut u64,
+) -> Option<WriteError> {
+    let misplaced = async || cluster.stripes().await.iter().filter(|row| !row.overrides.is_empty()).count();
+    let expects_rejection = misplaced().await > 0;
+    cluster.disks[&disk].set_faults(Faults { space_bytes: Some(0), ..Faults::default() });
+    for _ in 0..40 {
+        match put(gateway, &format!("object-{stored}"), pattern(*stored, OBJECT_BYTES)).await {
+            Ok(_) => *stored += 1,
+            Err(error) => return Some(error),
+        }
+        if !expects_rejection && misplaced().await >= 2 {
+            return None;
+        }
+    }
+    panic!("no PUT was rejected");
+}
+
+/// With the first disk full, stripes keep `expected`. With the second full too they cannot, and PUTs are rejected.
+async fn keeps_tolerance_or_rejects(cluster: Cluster, full: [u32; 2], expected: Tolerance) {
+    let gateway = cluster.gateway_that_never_hedges().await;
+    let mut stored = 0;
+    let first = fill_and_store(&cluster, &gateway, full[0], &mut stored).await;
+    assert!(first.is_none(), "{first:?}");
+    let second = fill_and_store(&cluster, &gateway, full[1], &mut stored).await;
+    assert!(matches!(second, Some(WriteError::Full(_))), "{second:?}");
+    let map = cluster.nodes_follow().await;
+    for row in cluster.stripes().await {
+        assert_eq!(map.stripe_tolerance(&row), Some(expected), "{:?}", row.overrides);
+    }
+    let last = stored - 1;
+    assert_same(&gateway, &format!("object-{last}"), &pattern(last, OBJECT_BYTES)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn single_host_keeps_surviving_one_disk() {
+    let cluster = Cluster::start_with_disks_each(1, 5).await;
+    keeps_tolerance_or_rejects(cluster, [0, 100], Tolerance { nodes: 0, disks: 1 }).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn four_hosts_keep_surviving_two_disks() {
+    let cluster = Cluster::start_with_disks_each(4, 2).await;
+    keeps_tolerance_or_rejects(cluster, [0, 1], Tolerance { nodes: 1, disks: 2 }).await;
+}

@@ -1,0 +1,181 @@
+//! Fault tolerance: how many nodes, and how many disks, a stripe or a whole cluster can lose.
+
+use crate::map::{ClusterMap, PlacementGroup, Slot};
+use crate::redundancy::{LOST_WHERE_FULL, losses_survived};
+use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
+use tenfour_types::{NodeId, Override, ShardIndex, StripeRow, TargetId};
+
+/// The number of arbitrary nodes, or of arbitrary disks, whose loss leaves ten shards. The two are alternatives and do not add up.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Tolerance {
+    /// Nodes, each with all of its disks.
+    pub nodes: usize,
+    /// Disks. Never fewer than `nodes`.
+    pub disks: usize,
+}
+
+impl Tolerance {
+    /// One shard on each of 14 nodes.
+    pub const MAX: Self = Self { nodes: PARITY_SHARDS, disks: PARITY_SHARDS };
+    /// This many nodes satisfy every [floor](Self::floor), however few disks they have.
+    pub const NODES_FOR_ANY_FLOOR: usize = TOTAL_SHARDS.div_ceil(PARITY_SHARDS / LOST_WHERE_FULL);
+
+    /// The tolerance of a stripe, given the location of each shard; `None` with fewer than ten shards.
+    pub fn of(shards: &[(NodeId, TargetId)]) -> Option<Self> {
+        let nodes = losses_survived(shards.iter().map(|(node, _)| node))?;
+        Some(Self { nodes, disks: losses_survived(shards.iter())? })
+    }
+
+    /// The tolerance of a stripe that is spread as placement does it: evenly over nodes, and then over each node's disks.
+    pub fn of_layout(disks_per_node: &[usize]) -> Self {
+        let usable = disks_per_node.iter().filter(|disks| **disks > 0).take(TOTAL_SHARDS);
+        let mut nodes: Vec<(usize, usize)> = usable.map(|disks| (0, *disks)).collect();
+        let mut place = |_| {
+            let numbered = nodes.iter_mut().enumerate();
+            let (node, (held, disks)) = numbered.min_by_key(|(_, (held, disks))| (*held, *held / *disks))?;
+            let disk = *held % *disks;
+            *held += 1;
+            Some((NodeId(node as u32), TargetId(disk as u32)))
+        };
+        let shards: Vec<_> = (0..TOTAL_SHARDS).filter_map(&mut place).collect();
+        Self::of(&shards).unwrap_or_default()
+    }
+
+    /// The lower number of nodes, and the lower number of disks.
+    pub fn lowest(self, other: Self) -> Self {
+        Self { nodes: self.nodes.min(other.nodes), disks: self.disks.min(other.disks) }
+    }
+
+    /// Whether this is at least `other`, for both nodes and disks.
+    pub fn covers(self, other: Self) -> bool {
+        self.lowest(other) == other
+    }
+
+    /// What a new stripe must keep of this tolerance when disks are full. A write that cannot keep it is rejected.
+    pub fn floor(self) -> Self {
+        self.lowest(Self { nodes: LOST_WHERE_FULL, disks: LOST_WHERE_FULL })
+    }
+
+    /// The most shards of one stripe that a node may hold to keep this tolerance.
+    pub fn shards_per_node(self) -> usize {
+        PARITY_SHARDS.checked_div(self.nodes).unwrap_or(TOTAL_SHARDS)
+    }
+
+    /// The same for a disk.
+    pub fn shards_per_disk(self) -> usize {
+        PARITY_SHARDS.checked_div(self.disks).unwrap_or(TOTAL_SHARDS)
+    }
+
+    /// Whether a stripe fits on these disks within both limits.
+    pub fn fits(self, disks_per_node: &[usize]) -> bool {
+        let shards = |disks: &usize| (disks * self.shards_per_disk()).min(self.shards_per_node());
+        disks_per_node.iter().map(shards).sum::<usize>() >= TOTAL_SHARDS
+    }
+}
+
+impl ClusterMap {
+    /// The current tolerance of one stripe; `None` if it cannot be read.
+    pub fn stripe_tolerance(&self, row: &StripeRow) -> Option<Tolerance> {
+        self.group_tolerance(self.row(row.group)?, &row.overrides)
+    }
+
+    /// The current tolerance of all stripes without overrides; `None` if some cannot be read, or if there are no placement groups.
+    pub fn tolerance(&self) -> Option<Tolerance> {
+        self.lowest_of(|group| self.group_tolerance(group, &[]))
+    }
+
+    /// The tolerance of the placement groups once all their disks are in service and no slot is moving.
+    pub fn planned_tolerance(&self) -> Option<Tolerance> {
+        self.lowest_of(|group| self.tolerance_on(group.slots.iter().map(|slot| slot.target)))
+    }
+
+    fn lowest_of(&self, of: impl Fn(&PlacementGroup) -> Option<Tolerance>) -> Option<Tolerance> {
+        self.groups.iter().map(of).reduce(|a, b| Some(a?.lowest(b?)))?
+    }
+
+    /// While slots move, older stripes are on their sources and newer ones on their targets, so the worse of the two counts.
+    fn group_tolerance(&self, group: &PlacementGroup, overrides: &[Override]) -> Option<Tolerance> {
+        let with = |holder: &dyn Fn(&Slot) -> Option<TargetId>| {
+            self.tolerance_on(ShardIndex::all().filter_map(|index| {
+                match overrides.iter().find(|entry| entry.index == index) {
+                    Some(entry) => Some(entry.target).filter(|target| self.is_usable(*target)),
+                    None => holder(group.slot(index)),
+                }
+            }))
+        };
+        let older = with(&|slot| self.certain_holder(slot))?;
+        if group.slots.iter().all(|slot| slot.sources.is_empty()) {
+            return Some(older);
+        }
+        Some(older.lowest(with(&|slot| self.certain_holder(slot).map(|_| slot.target))?))
+    }
+
+    fn tolerance_on(&self, targets: impl Iterator<Item = TargetId>) -> Option<Tolerance> {
+        let shards: Vec<_> = targets.filter_map(|target| Some((self.node_of(target)?, target))).collect();
+        Tolerance::of(&shards)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::map::{Node, NodeState, Target, TargetState};
+    use crate::{plan, rebalance};
+
+    fn cluster(disks_per_node: &[usize]) -> ClusterMap {
+        let mut map = ClusterMap::default();
+        for (id, disks) in (1..).zip(disks_per_node) {
+            let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
+            map.nodes.insert(NodeId(id), node);
+            for disk in 0..*disks as u32 {
+                let target = Target { node: NodeId(id), weight: 1, state: TargetState::Up };
+                map.targets.insert(TargetId(100 * id + disk), target);
+            }
+        }
+        map.groups = plan(&map, 16);
+        map
+    }
+
+    #[test]
+    fn layout_predicts_the_tolerance_of_planned_groups() {
+        let cases: [(&[usize], usize, usize); 9] = [
+            (&[1], 0, 0),
+            (&[3], 0, 0),
+            (&[4], 0, 1),
+            (&[14], 0, 4),
+            (&[1, 5], 0, 0),
+            (&[2, 2, 1], 0, 1),
+            (&[2; 4], 1, 2),
+            (&[2; 7], 2, 4),
+            (&[1; 20], 4, 4),
+        ];
+        for (layout, nodes, disks) in cases {
+            let expected = Tolerance { nodes, disks };
+            assert_eq!(Tolerance::of_layout(layout), expected, "{layout:?}");
+            assert_eq!(cluster(layout).tolerance(), Some(expected), "{layout:?}");
+            assert!(expected.floor().fits(layout), "{layout:?}");
+        }
+        assert_eq!(
+            (Tolerance::of_layout(&[]), ClusterMap::default().tolerance()),
+            (Tolerance::default(), None)
+        );
+    }
+
+    #[test]
+    fn floor_needs_enough_nodes_and_enough_disks() {
+        let one_disk = Tolerance { nodes: 0, disks: 1 };
+        assert!(one_disk.fits(&[4]) && one_disk.fits(&[1, 3]) && !one_disk.fits(&[3]));
+        let both = Tolerance { nodes: 1, disks: 2 };
+        assert!(both.fits(&[2, 2, 2, 1]) && !both.fits(&[10, 1, 1, 1]) && !both.fits(&[9, 9, 9]));
+        assert!(Tolerance::MAX.floor().fits(&[1; Tolerance::NODES_FOR_ANY_FLOOR]));
+        assert!(!Tolerance::default().fits(&[]));
+    }
+
+    #[test]
+    fn stripes_written_during_a_drain_count_with_their_narrower_spread() {
+        let mut map = cluster(&[1; 14]);
+        map.targets.get_mut(&TargetId(100)).unwrap().state = TargetState::Draining;
+        map.groups = rebalance(&map.groups, &map);
+        assert_eq!(map.tolerance(), Some(Tolerance { nodes: 3, disks: 3 }));
+    }
+}
