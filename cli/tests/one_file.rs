@@ -12,6 +12,7 @@ use tenfour_client::{Pattern, S3};
 
 /// However slow the machine is.
 const PATIENCE: Duration = Duration::from_secs(120);
+const NO_HOST: &str = "does not survive the loss of a host";
 
 fn run(arguments: &[&str]) -> Output {
     Command::new(program()).args(arguments).stdin(Stdio::null()).output().expect("it runs")
@@ -77,6 +78,10 @@ fn three_hosts_are_a_cluster_by_one_file() {
     }
     let laid = run(&["admin", "lay-groups", "--config", &config]);
     assert!(laid.status.success(), "{laid:?}");
+    for output in [&made, &checked, &laid] {
+        let warning = String::from_utf8_lossy(&output.stderr);
+        assert!(warning.contains(NO_HOST) && warning.contains("any 1 disk"), "{output:?}");
+    }
     let elsewhere = run(&["gateway", "--config", &config, "--host", "storage-1"]);
     assert_eq!(elsewhere.status.code(), Some(77), "{elsewhere:?}");
     processes.insert(0, start(&folder, "storage-3", "gateway"));
@@ -95,5 +100,26 @@ fn three_hosts_are_a_cluster_by_one_file() {
     for mut process in processes {
         signal(&[process.0.id()], "-TERM");
         assert!(process.0.wait().expect("it ends").success());
+    }
+}
+
+#[test]
+fn config_new_warns_only_of_losses_that_are_not_survived() {
+    let place = tempfile::tempdir().expect("a temporary folder");
+    for (hosts, replicas, expected) in
+        [(4, "3", [false, false]), (4, "1", [false, true]), (2, "2", [true, true])]
+    {
+        let folder = place.path().join(format!("{hosts}-{replicas}")).display().to_string();
+        let hosts = format!("storage-{{1...{hosts}}}");
+        let options =
+            ["--hosts", &hosts, "--replicas", replicas, "--disks", "/mnt/disk-1", "--capacity", "1GiB"];
+        let made = run(&[&["config", "new", &folder][..], &options].concat());
+        assert!(made.status.success(), "{made:?}");
+        let text = String::from_utf8_lossy(&made.stderr);
+        assert_eq!(
+            [text.contains(NO_HOST), text.contains("the metadata does not survive")],
+            expected,
+            "{text}"
+        );
     }
 }

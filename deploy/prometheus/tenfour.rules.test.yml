@@ -107,6 +107,20 @@ tests:
           - exp_labels: {severity: "page", job: "tenfour", instance: "a:9014"}
             exp_annotations:
               summary: "The next node that is lost makes objects unreadable"
+  - name: TenfourNoDiskMayBeLost
+    interval: 1m
+    input_series:
+      - {series: 'tenfour_disks_that_may_be_lost{job="tenfour", instance="a:9014"}', values: '0x600'}
+      - {series: 'tenfour_health_state{job="tenfour", instance="a:9014"}', values: '0x10 2x590'}
+      - {series: 'tenfour_node_up{job="tenfour", instance="a:9014", node="1", rack="r"}', values: '1x600'}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: TenfourNoDiskMayBeLost, exp_alerts: []}
+      - eval_time: 20m
+        alertname: TenfourNoDiskMayBeLost
+        exp_alerts:
+          - exp_labels: {severity: "page", job: "tenfour", instance: "a:9014"}
+            exp_annotations:
+              summary: "The next disk that is lost makes objects unreadable"
   - name: TenfourStripesNotCounted
     interval: 1m
     input_series:

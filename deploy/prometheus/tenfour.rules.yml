@@ -16,6 +16,16 @@ groups:
         labels: {severity: page}
         annotations:
           summary: The next node that is lost makes objects unreadable
+      - alert: TenfourNoDiskMayBeLost
+        # For clusters of up to three nodes. Those that never survived a disk are not critical for that reason.
+        expr: |
+          tenfour_disks_that_may_be_lost == 0
+            and on(job, instance) tenfour_health_state == 2
+            and on(job, instance) count by(job, instance) (tenfour_node_up) <= 3
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: The next disk that is lost makes objects unreadable
       - alert: TenfourStripesNotCounted
         expr: tenfour_stripes_counted_all == 0
         for: 15m

@@ -1,15 +1,70 @@
-//! The disks that their nodes do not serve, for `status` and its check: which, where, and why.
+//! Disks that are out of service: which, where, and why.
 
+use std::time::Duration;
 use tenfour_metadata::api::cluster::{ClusterStatus, DiskOut};
+use tenfour_placement::{NodeState, TargetState};
 use tenfour_types::shard_service::TargetStatus;
-use tenfour_types::{NodeId, TargetId};
+use tenfour_types::{NodeId, Scaled, TargetId};
 
-/// One line for each disk that is out of service and whose shards are not all elsewhere yet.
+/// A disk that has spent this long on one operation counts as out of service.
+const HUNG_AFTER: Duration = Duration::from_secs(30);
+
+/// Reconciles what nodes report about their disks with the map, so that `TargetStatus::healthy` alone says whether a disk is in service.
+///
+/// A failed disk stays in the report until it is replaced or removed from its node's configuration, even after its shards were rebuilt.
+pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
+    let ClusterStatus { map, targets, disks_out, figures, .. } = &mut status;
+    // A node reports all of its disks or none. It omits one whose directory is unreadable if that disk had replaced another.
+    for (id, target) in &map.targets {
+        let holds_shards = matches!(target.state, TargetState::Up | TargetState::Draining);
+        if let Some(reported) = targets.get_mut(&target.node)
+            && holds_shards
+            && !reported.is_empty()
+            && !reported.iter().any(|disk| disk.target == *id)
+        {
+            reported.push(TargetStatus {
+                target: *id,
+                healthy: false,
+                shards: 0,
+                used_bytes: 0,
+                capacity_bytes: 0,
+                flushes: 0,
+            });
+        }
+    }
+    for (node, reported) in targets {
+        let reasons = disks_out.entry(*node).or_default();
+        // Nodes give no directory for a disk that is no longer in their configuration.
+        let is_retired = |id: TargetId| {
+            let is_unconfigured = reasons.iter().any(|disk| disk.target == id && disk.folder.is_empty());
+            is_unconfigured && map.is_lost(id) && map.slots_named(&[id]) == 0
+        };
+        reported.retain(|disk| !is_retired(disk.target));
+        reasons.retain(|reason| reported.iter().any(|disk| disk.target == reason.target));
+        for disk in reported {
+            // When other files fill the file system, shards occupy segments that the node no longer counts as capacity.
+            disk.capacity_bytes = disk.capacity_bytes.max(disk.used_bytes);
+            let timing = figures.get(node).into_iter().flatten().find(|timing| timing.target == disk.target);
+            let busy = Duration::from_millis(timing.map_or(0, |timing| timing.busy_ms));
+            let why = match () {
+                () if !disk.healthy => continue,
+                () if map.is_lost(disk.target) => "it was declared lost and must be replaced".to_owned(),
+                () if busy > HUNG_AFTER.scaled() => format!("an operation has hung for {} s", busy.as_secs()),
+                () => continue,
+            };
+            disk.healthy = false;
+            reasons.push(DiskOut { target: disk.target, why, ..DiskOut::default() });
+        }
+    }
+    status
+}
+
+/// One line for each disk that is out of service. Disks of nodes that were taken out are reported with their node instead.
 pub fn disks_out(status: &ClusterStatus) -> Vec<String> {
-    let is_missed = |target| status.map.is_open(target) || status.map.slots_named(&[target]) > 0;
     let of_node = |(node, targets): (&NodeId, &Vec<TargetStatus>)| {
         let told = status.disks_out.get(node).map(Vec::as_slice).unwrap_or_default();
-        let out = targets.iter().filter(|target| !target.healthy && is_missed(target.target));
+        let is_member = status.map.nodes.get(node).is_some_and(|node| node.state != NodeState::Out);
+        let out = targets.iter().filter(|target| is_member && !target.healthy);
         out.map(|target| in_words(*node, target.target, told)).collect::<Vec<_>>()
     };
     status.targets.iter().flat_map(of_node).collect()
@@ -28,7 +83,7 @@ fn in_words(node: NodeId, target: TargetId, told: &[DiskOut]) -> String {
 mod tests {
     use super::*;
     use std::sync::Arc;
-    use tenfour_placement::{ClusterMap, Node, NodeState, Target, TargetState, plan};
+    use tenfour_placement::{ClusterMap, Node, Target, plan};
 
     #[test]
     fn a_disk_that_is_out_of_service_is_told_of_with_its_folder_and_the_reason() {
@@ -70,6 +125,7 @@ mod tests {
         };
         let told = [
             "t1 of n1 in /mnt/1 (Permission denied)",
+            "t99 of n1",
             "t2 of n2 in /mnt/2 (late: it is being opened)",
             "t3 of n3",
         ];

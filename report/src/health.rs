@@ -4,30 +4,17 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tenfour_metadata::api::cluster::ClusterStatus;
 use tenfour_placement::{ClusterMap, NodeState, PlacementGroup, TargetState, nodes_to_lose, rebalance};
-use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{NodeId, TargetId};
 
 /// The map without the disks that their nodes do not serve now. It calls them lost only when that is certain.
 pub fn as_served(status: &ClusterStatus) -> ClusterMap {
     let mut map = ClusterMap::clone(&status.map);
-    for target in unserved(status) {
-        if let Some(known) = map.targets.get_mut(&target) {
+    for disk in status.targets.values().flatten().filter(|disk| !disk.healthy) {
+        if let Some(known) = map.targets.get_mut(&disk.target) {
             known.state = TargetState::Poisoned;
         }
     }
     map
-}
-
-/// The disks that their nodes do not serve now: those of which they say so, and those that a node leaves out which tells of its disks. It does where a folder
-/// cannot be read that holds a target in the place of another.
-fn unserved(status: &ClusterStatus) -> Vec<TargetId> {
-    let of_node = |(node, told): (&NodeId, &Vec<TargetStatus>)| {
-        let out = told.iter().filter(|target| !target.healthy).map(|target| target.target);
-        let is_left_out = |id: &TargetId| !told.is_empty() && !told.iter().any(|target| target.target == *id);
-        let left_out = held_by(&status.map, *node).filter(is_left_out);
-        out.chain(left_out).collect::<Vec<_>>()
-    };
-    status.targets.iter().flat_map(of_node).collect()
 }
 
 /// The disks of a node that may have shards.
@@ -51,16 +38,9 @@ pub fn unheard(status: &ClusterStatus, within: Duration, tells_disks: bool) -> B
     .collect()
 }
 
-/// How many more nodes, whichever they are, a placement group survives; `None` when it has fewer than 10 shards in service now. While a slot moves, its
-/// shards count only if both the old and the new place are there.
-pub(crate) fn group_survives(map: &ClusterMap, group: &PlacementGroup) -> Option<usize> {
-    let there = group.slots.iter().filter_map(|slot| map.certain_holder(slot));
-    nodes_to_lose(there.filter_map(|target| map.node_of(target)))
-}
-
 /// Whether some placement group has fewer than ten shards in service.
 pub fn is_unreadable(map: &ClusterMap) -> bool {
-    map.groups.iter().any(|group| group_survives(map, group).is_none())
+    !map.groups.is_empty() && map.tolerance().is_none()
 }
 
 /// How many nodes, whichever they are, may be lost once everything is where it belongs and every node is there.
@@ -94,8 +74,10 @@ pub fn state_of(map: &ClusterMap, id: NodeId) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disks::{disks_out, reconcile};
     use std::sync::Arc;
     use tenfour_placement::{Node, Target};
+    use tenfour_types::shard_service::TargetStatus;
 
     #[test]
     fn who_was_not_heard_of_lately_or_says_nothing_of_its_disks_is_not_known_to_serve() {
@@ -127,7 +109,7 @@ mod tests {
         assert_eq!(unheard(500, true), [2, 3, 4]);
         assert_eq!(unheard(500, false), [2, 4]);
         assert_eq!(unheard(1000, true), [3, 4]);
-        assert!(unserved(&status).is_empty());
+        assert!(disks_out(&reconcile(status.clone())).is_empty());
     }
 
     #[test]
@@ -153,7 +135,8 @@ mod tests {
             targets: [(NodeId(1), vec![target(1, true), target(2, false)])].into(),
             ..ClusterStatus::default()
         };
-        assert_eq!(unserved(&status), [TargetId(2), TargetId(4)]);
+        let status = reconcile(status);
+        assert_eq!(disks_out(&status), ["t2 of n1", "t4 of n1"]);
         assert!(as_served(&status).is_open(TargetId(1)) && !as_served(&status).is_open(TargetId(4)));
         assert!(unheard(&status, Duration::from_secs(1), true).is_empty(), "it has told of its disks");
     }

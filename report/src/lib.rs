@@ -11,11 +11,13 @@ pub mod level;
 pub mod lifecycle;
 pub mod locations;
 pub mod metadata_groups;
+pub mod model;
 pub mod orders;
 pub mod overview;
 pub mod rebalancing;
 pub mod repair;
 pub mod scrub;
+pub mod sizing;
 pub mod space;
 pub mod splitting;
 pub mod stripes;
@@ -39,10 +41,10 @@ pub enum ReportError {
     Unexpected(String),
 }
 
-/// What the metadata service knows of all nodes, targets and gateways.
+/// What the metadata service knows of all nodes, targets and gateways, with the disks [reconciled](disks::reconcile).
 pub async fn cluster_status(metadata: &Metadata) -> Result<ClusterStatus, ReportError> {
     match metadata.cluster_query(ClusterQuery::Status).await? {
-        ClusterAnswer::Status(status) => Ok(status),
+        ClusterAnswer::Status(status) => Ok(disks::reconcile(status)),
         _ => Err(ReportError::Unexpected("the metadata service".to_owned())),
     }
 }

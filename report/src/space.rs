@@ -6,7 +6,7 @@
 use crate::units::ByteSize;
 use serde_json::{Value, json};
 use tenfour_metadata::api::cluster::ClusterStatus;
-use tenfour_placement::{ClusterMap, NodeState, TargetState, room};
+use tenfour_placement::{ClusterMap, NodeState, TargetState, room_on_disks};
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{NodeId, TargetId};
@@ -54,7 +54,7 @@ impl<'a> SpaceUsage<'a> {
 
     /// How full, from 0 to 100; `None` when no target is in service.
     pub fn used_percent(&self) -> Option<f64> {
-        (self.capacity_bytes > 0).then(|| self.used_bytes as f64 / self.capacity_bytes as f64 * 100.0)
+        self.fullest.map(|_| used_share(self.used_bytes, self.capacity_bytes) * 100.0)
     }
 }
 
@@ -72,15 +72,15 @@ pub struct ObjectSpace {
     pub at_full_width: u64,
 }
 
-/// What can still be stored, by what each node has free.
+/// What can still be stored, by what each disk has free.
 pub fn object_bytes_left(status: &ClusterStatus) -> ObjectSpace {
     let of_node = |(node, targets): (&NodeId, &Vec<TargetStatus>)| {
         let given = targets
             .iter()
             .filter(|target| target.healthy && is_given_shards(&status.map, *node, target.target));
-        given.map(free).reduce(u64::saturating_add)
+        Some(given.map(free).collect::<Vec<_>>()).filter(|disks| !disks.is_empty())
     };
-    let room = room(&status.targets.iter().filter_map(of_node).collect::<Vec<_>>());
+    let room = room_on_disks(&status.targets.iter().filter_map(of_node).collect::<Vec<_>>());
     // Ten of fourteen shards are data.
     let objects = |shard_bytes: u64| shard_bytes / TOTAL_SHARDS as u64 * DATA_SHARDS as u64;
     ObjectSpace { all: objects(room.shard_bytes), at_full_width: objects(room.widest_bytes) }
@@ -94,7 +94,11 @@ fn free(target: &TargetStatus) -> u64 {
 
 /// How full a target is, from 0 to 1: one without room is full.
 fn share(target: &TargetStatus) -> f64 {
-    target.used_bytes as f64 / target.capacity_bytes.max(target.used_bytes).max(1) as f64
+    used_share(target.used_bytes, target.capacity_bytes)
+}
+
+fn used_share(used: u64, capacity: u64) -> f64 {
+    if capacity == 0 { 1.0 } else { used as f64 / capacity as f64 }
 }
 
 /// A line of `tenfour status`.
@@ -105,7 +109,7 @@ pub fn in_words(status: &ClusterStatus) -> String {
     };
     let left = object_bytes_left(status);
     let objects = match (left.all, left.at_full_width) {
-        (0, _) => "NO room for objects: too few nodes have space".to_owned(),
+        (0, _) => "NO room for objects: too few nodes or disks have space".to_owned(),
         (all, wide) if wide == all => format!("room for about {} of objects", ByteSize(all)),
         (all, wide) => {
             format!("room for about {} of objects, {} of it at full width", ByteSize(all), ByteSize(wide))

@@ -1,16 +1,15 @@
 //! The stripe table as operators look at it: all rows, and how many stripes are below full width.
 
 use crate::ReportError;
-use crate::health::group_survives;
 use std::time::Duration;
-use tenfour_metadata::Metadata;
 use tenfour_metadata::api::index::STRIPES_MAX;
 use tenfour_metadata::api::{IndexAnswer, IndexQuery};
-use tenfour_placement::{ClusterMap, NodeState};
+use tenfour_metadata::{Metadata, MetadataError};
+use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::record::record_bytes;
 use tenfour_types::{MetaGroupId, Scaled, StripeId, StripeRow, TargetId};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// Rows asked for at once: as many as one answer has. They take some 1.5 MB at most, of the 4 MiB of a message.
 const ROWS_PER_QUERY: u32 = STRIPES_MAX as u32;
@@ -93,6 +92,12 @@ pub async fn page(
     Ok(Some(page).filter(|page| !page.is_empty()))
 }
 
+/// Whether a metadata group serves a linearizable read in time, which takes a working leader and a majority.
+pub(crate) async fn responds(metadata: &Metadata, group: MetaGroupId, within: Duration) -> bool {
+    let read = metadata.query(group, IndexQuery::StripesAway { after: None, most: 1 });
+    matches!(timeout(within, read).await, Ok(Ok(_) | Err(MetadataError::Regrouped)))
+}
+
 /// How redundant the stripes of a cluster are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StripeRedundancy {
@@ -102,78 +107,78 @@ pub struct StripeRedundancy {
     pub below: u64,
     /// Those of them that cannot be read now.
     pub unreadable: u64,
-    /// How many more nodes the worst readable one survives.
-    pub worst: Option<usize>,
-    /// Whether all stripes were looked at, as far as they had to be.
+    /// The lowest tolerance among the readable ones.
+    pub worst: Option<Tolerance>,
+    /// Whether all stripes with misplaced shards were scanned. If not, the cluster's tolerance may be lower than reported.
     pub complete: bool,
+    /// If false, `below` and `unreadable` are lower bounds.
+    pub counts_exact: bool,
 }
 
 impl StripeRedundancy {
-    /// How many more nodes may be lost, whichever they are; `None` when something cannot be read now. Stripes that were not counted have no
-    /// misplaced shard, and are as redundant as their placement groups.
-    pub fn survives(&self, map: &ClusterMap) -> Option<usize> {
-        let rows = map.groups.iter().map(|group| group_survives(map, group)).min().flatten()?;
-        (self.unreadable == 0).then(|| self.worst.map_or(rows, |worst| worst.min(rows)))
+    /// Scans the stripes with misplaced shards, and then all stripes if any placement group is degraded. Each pass has its own time limit.
+    pub(crate) async fn scan(
+        metadata: &Metadata,
+        map: &ClusterMap,
+        groups: &[MetaGroupId],
+        misplaced_within: Duration,
+        all_within: Duration,
+    ) -> Self {
+        let query = |after| IndexQuery::StripesAway { after, most: ROWS_PER_QUERY };
+        let misplaced = Self::count(metadata, map, groups, query, misplaced_within).await;
+        let is_whole = map.groups_at_full_width() == map.groups.len();
+        if is_whole || all_within.is_zero() {
+            return Self { stripes: None, counts_exact: is_whole && misplaced.complete, ..misplaced };
+        }
+        let query = |after| IndexQuery::Stripes { after, most: ROWS_PER_QUERY };
+        let all = Self::count(metadata, map, groups, query, all_within).await;
+        if all.complete {
+            return Self { counts_exact: true, ..all };
+        }
+        Self {
+            stripes: None,
+            below: all.below.max(misplaced.below),
+            unreadable: all.unreadable.max(misplaced.unreadable),
+            worst: all.worst.into_iter().chain(misplaced.worst).reduce(Tolerance::lowest),
+            ..misplaced
+        }
+    }
+
+    /// One pass. An error or the time limit leaves the result incomplete.
+    async fn count(
+        metadata: &Metadata,
+        map: &ClusterMap,
+        groups: &[MetaGroupId],
+        query: fn(Option<StripeId>) -> IndexQuery,
+        within: Duration,
+    ) -> Self {
+        let mut found = Self::default();
+        let deadline = Instant::now() + within;
+        for group in groups {
+            let mut after = None;
+            loop {
+                let Ok(Ok(rows)) = timeout_at(deadline, page(metadata, *group, query(after))).await else {
+                    return found;
+                };
+                let Some(rows) = rows else { break };
+                after = rows.last().map(|row| row.id);
+                rows.iter().for_each(|row| found.add(map, row));
+            }
+        }
+        Self { complete: true, ..found }
     }
 
     fn add(&mut self, map: &ClusterMap, row: &StripeRow) {
-        let redundancy = map.redundancy(row);
         *self.stripes.get_or_insert(0) += 1;
-        if redundancy.is_full() {
+        if map.redundancy(row).is_full() {
             return;
         }
         self.below += 1;
-        match redundancy.survives {
+        match map.stripe_tolerance(row) {
             None => self.unreadable += 1,
-            Some(more) => self.worst = Some(self.worst.map_or(more, |worst| worst.min(more))),
+            Some(tolerance) => self.worst = Some(tolerance.lowest(self.worst.unwrap_or(tolerance))),
         }
     }
-}
-
-/// Counts the stripes that are below full width: all are looked at while a slot is not whole or a node is away, else only those
-/// that have a misplaced shard.
-pub async fn stripe_redundancy(
-    metadata: &Metadata,
-    map: &ClusterMap,
-) -> Result<StripeRedundancy, ReportError> {
-    let is_moving = map.groups.iter().flat_map(|row| &row.slots).any(|slot| !slot.sources.is_empty());
-    let is_whole = !is_moving && map.nodes.values().all(|node| node.state != NodeState::Down);
-    if is_whole {
-        return misplaced_redundancy(metadata, map, COUNT_DEADLINE.scaled()).await;
-    }
-    let query = |after| IndexQuery::Stripes { after, most: ROWS_PER_QUERY };
-    count(metadata, map, query, COUNT_DEADLINE.scaled()).await
-}
-
-/// Counts those that have a misplaced shard. All others are as redundant as their placement groups.
-pub async fn misplaced_redundancy(
-    metadata: &Metadata,
-    map: &ClusterMap,
-    within: Duration,
-) -> Result<StripeRedundancy, ReportError> {
-    let query = |after| IndexQuery::StripesAway { after, most: ROWS_PER_QUERY };
-    Ok(StripeRedundancy { stripes: None, ..count(metadata, map, query, within).await? })
-}
-
-async fn count(
-    metadata: &Metadata,
-    map: &ClusterMap,
-    query: impl Fn(Option<StripeId>) -> IndexQuery,
-    within: Duration,
-) -> Result<StripeRedundancy, ReportError> {
-    let mut width = StripeRedundancy { complete: true, ..StripeRedundancy::default() };
-    let deadline = Instant::now() + within;
-    for group in metadata.index_groups() {
-        let mut after = None;
-        while let Some(rows) = page(metadata, group, query(after)).await? {
-            after = rows.last().map(|row| row.id);
-            rows.iter().for_each(|row| width.add(map, row));
-            if Instant::now() > deadline {
-                return Ok(StripeRedundancy { complete: false, ..width });
-            }
-        }
-    }
-    Ok(width)
 }
 
 /// A line of `tenfour status`.
@@ -181,74 +186,38 @@ pub fn in_words(width: &StripeRedundancy) -> String {
     let of = width.stripes.map_or(String::new(), |stripes| format!(" of {stripes}"));
     let worst = match (width.below, width.unreadable, width.worst) {
         (0, ..) => String::new(),
-        (_, 0, Some(more)) => format!("; the worst survives the loss of {more} more nodes"),
+        (_, 0, Some(Tolerance { nodes, disks })) => {
+            format!("; the worst survives the loss of {nodes} more nodes or {disks} more disks")
+        }
         (_, unreadable, _) => format!("; {unreadable} of them cannot be read now"),
     };
-    let rest = if width.complete { "" } else { " (there are more stripes than were counted)" };
+    let rest = if width.counts_exact { "" } else { " (there are more stripes than were counted)" };
     format!("stripes below full width: {}{of}{worst}{rest}", width.below)
-}
-
-/// In words, how many nodes may still be lost.
-pub fn survives_in_words(map: &ClusterMap, width: &StripeRedundancy) -> String {
-    let down = map.nodes.values().filter(|node| node.state != NodeState::Up).count();
-    match width.survives(map) {
-        _ if map.groups.is_empty() => format!("nodes down: {down}; no placement groups are laid yet"),
-        None => format!("nodes down: {down}; some objects cannot be read until nodes return"),
-        Some(0) => format!("nodes down: {down}; NO further node may be lost"),
-        Some(more) => format!("nodes down: {down}; any {more} more may be lost"),
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_placement::{Node, Target, TargetState, plan};
-    use tenfour_types::NodeId;
-
-    #[test]
-    fn a_stripe_with_several_shards_on_a_node_counts_for_what_may_be_lost() {
-        let mut map = ClusterMap::default();
-        for id in 1..=14 {
-            let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
-            map.nodes.insert(NodeId(id), node);
-            map.targets.insert(TargetId(id), Target { node: NodeId(id), weight: 1, state: TargetState::Up });
-        }
-        let width = |unreadable, worst| StripeRedundancy {
-            below: 1,
-            unreadable,
-            worst,
-            complete: true,
-            stripes: None,
-        };
-        assert!(survives_in_words(&map, &width(0, None)).ends_with("no placement groups are laid yet"));
-        map.groups = plan(&map, 4);
-        assert_eq!(
-            survives_in_words(&map, &StripeRedundancy::default()),
-            "nodes down: 0; any 4 more may be lost"
-        );
-        assert_eq!(survives_in_words(&map, &width(0, Some(1))), "nodes down: 0; any 1 more may be lost");
-        assert_eq!(survives_in_words(&map, &width(0, Some(0))), "nodes down: 0; NO further node may be lost");
-        assert!(
-            survives_in_words(&map, &width(3, Some(1)))
-                .ends_with("some objects cannot be read until nodes return")
-        );
-    }
 
     #[test]
     fn what_is_below_full_width_is_said_with_what_it_survives() {
-        let width = |below, unreadable, worst| StripeRedundancy {
+        let width = |below, unreadable, worst: Option<usize>| StripeRedundancy {
             stripes: Some(9),
             below,
             unreadable,
-            worst,
+            worst: worst.map(|nodes| Tolerance { nodes, disks: 2 }),
             complete: true,
+            counts_exact: true,
         };
         assert_eq!(in_words(&width(0, 0, None)), "stripes below full width: 0 of 9");
         let told = in_words(&width(4, 0, Some(1)));
-        assert_eq!(told, "stripes below full width: 4 of 9; the worst survives the loss of 1 more nodes");
+        assert_eq!(
+            told,
+            "stripes below full width: 4 of 9; the worst survives the loss of 1 more nodes or 2 more disks"
+        );
         let told = in_words(&width(4, 3, Some(0)));
         assert_eq!(told, "stripes below full width: 4 of 9; 3 of them cannot be read now");
-        let cut = StripeRedundancy { stripes: None, complete: false, ..width(0, 0, None) };
+        let cut = StripeRedundancy { stripes: None, counts_exact: false, ..width(0, 0, None) };
         assert!(in_words(&cut).ends_with("(there are more stripes than were counted)"));
     }
 }

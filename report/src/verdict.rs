@@ -1,19 +1,15 @@
-//! How a cluster fares: one sentence that a stranger understands, and what else deserves a look.
-//!
-//! It goes by what the alerts in `deploy/prometheus` go by.
+//! Rates a [`Health`]: a state, a one-sentence summary, and whatever else needs attention.
 
 use crate::disks::disks_out;
-use crate::gateways::gone_in_words;
+use crate::gateways::{GatewayLease, gone_in_words, leases};
 use crate::health::state_of;
+use crate::model::Health;
 use crate::rebalancing::waiting_in_words;
-use crate::repair;
 use crate::space::{SpaceUsage, object_bytes_left};
-use crate::stripes::StripeRedundancy;
 use crate::units::remaining;
+use crate::{events, repair};
 use serde_json::{Value, json};
-use tenfour_metadata::MetadataStatus;
-use tenfour_metadata::api::cluster::ClusterStatus;
-use tenfour_placement::{ClusterMap, NodeState, nodes_to_lose};
+use tenfour_placement::{ClusterMap, NodeState, Tolerance};
 use tenfour_types::NodeId;
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 
@@ -22,15 +18,15 @@ const ROOM_SCARCE: u64 = 20;
 /// And with less than this, at once.
 const ROOM_NEARLY_GONE: u64 = 10;
 
-/// How urgent it is.
+/// How urgent it is. The numbers are the values of the metric `tenfour_health_state`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum State {
     /// Nothing is to be done.
-    Ok,
+    Ok = 0,
     /// Look at it this week.
-    Warning,
+    Warning = 1,
     /// Look at it now: one more loss may cost data or service, or has.
-    Critical,
+    Critical = 2,
 }
 
 impl State {
@@ -44,57 +40,43 @@ impl State {
     }
 }
 
-/// What a cluster is judged by.
-#[derive(Clone, Copy)]
-pub struct Facts<'a> {
-    /// What group 0 knows.
-    pub status: &'a ClusterStatus,
-    /// The map without the disks that are not served.
-    pub served: &'a ClusterMap,
-    /// How redundant the stripes are.
-    pub redundancy: &'a StripeRedundancy,
-    /// The metadata replicas.
-    pub metadata: &'a MetadataStatus,
-}
+type Finding = (State, String);
 
-/// How it fares.
+/// The rating of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Verdict {
-    /// How urgent that is.
+    /// The state of the worst finding.
     pub state: State,
-    /// What matters most.
+    /// The worst finding.
     pub sentence: String,
-    /// What else there is to say.
-    pub notes: Vec<String>,
+    /// The other findings, worst first.
+    pub findings: Vec<String>,
+    /// One line for each disk, node, gateway or event target that needs attention.
+    pub details: Vec<String>,
 }
 
 impl Verdict {
-    /// Judges.
-    pub fn of(facts: &Facts<'_>) -> Self {
-        let nodes = of_nodes(facts);
-        let others = [of_metadata(facts.metadata), of_room(facts.status)].into_iter().flatten();
-        let mut found: Vec<(State, String)> = std::iter::once(nodes).chain(others).collect();
-        // The worst first; of two that are as bad, what is said of the nodes.
+    /// Rates a cluster.
+    pub fn of(health: &Health) -> Self {
+        let others: [fn(&Health) -> Option<Finding>; 6] =
+            [of_metadata, of_room, of_gateways, of_stripes, of_garbage, of_events];
+        let mut found: Vec<Finding> = vec![of_nodes(health)];
+        found.extend(others.iter().filter_map(|finding| finding(health)));
+        // The sort is stable, so the finding about nodes leads among equals.
         found.sort_by_key(|(state, _)| std::cmp::Reverse(*state));
-        let mut found = found.into_iter();
-        let (state, sentence) = found.next().unwrap_or((State::Ok, String::new()));
-        let disks = disks_out(facts.status).into_iter().map(|disk| format!("disk out of service: {disk}"));
-        let map = &facts.status.map;
-        let more = disks.chain(taken_out_in_words(map)).chain(waiting_in_words(map));
-        let more = more.chain(gone_in_words(facts.status));
-        let notes = found.map(|(_, text)| text).chain(more.map(|line| capitalised(&line))).collect();
-        Self { state, sentence, notes }
-    }
-
-    /// With further notes.
-    pub fn noting(mut self, lines: impl IntoIterator<Item = String>) -> Self {
-        self.notes.extend(lines.into_iter().map(|line| capitalised(&line)));
-        self
+        let (state, sentence) = found.remove(0);
+        let (status, map) = (&health.status, &health.status.map);
+        let disks = disks_out(status).into_iter().map(|disk| format!("disk out of service: {disk}"));
+        let details = disks.chain(taken_out_in_words(map)).chain(waiting_in_words(map));
+        let details = details.chain(gone_in_words(status)).chain(events::in_words(&health.events)).collect();
+        Self { state, sentence, findings: found.into_iter().map(|(_, text)| text).collect(), details }
     }
 
     /// For programs.
     pub fn as_json(&self) -> Value {
-        json!({ "state": self.state.name(), "sentence": self.sentence, "notes": self.notes })
+        let notes: Vec<String> =
+            self.findings.iter().chain(&self.details).map(|line| capitalised(line)).collect();
+        json!({ "state": self.state.name(), "sentence": self.sentence, "notes": notes })
     }
 }
 
@@ -103,12 +85,8 @@ fn capitalised(line: &str) -> String {
     rest.next().map_or_else(String::new, |first| first.to_uppercase().chain(rest).collect())
 }
 
-/// How many nodes may be lost when every one is there and every shard whole.
-fn survives_when_whole(map: &ClusterMap) -> usize {
-    let of_group = |slots: &[tenfour_placement::Slot]| {
-        nodes_to_lose(slots.iter().filter_map(|slot| map.node_of(slot.target)))
-    };
-    map.groups.iter().map(|group| of_group(&group.slots)).min().flatten().unwrap_or(0)
+fn joined<T: ToString>(items: &[T]) -> String {
+    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 /// Nodes that were taken out: they come back, or leave for good, only when an operator says so.
@@ -126,51 +104,44 @@ fn taken_out_in_words(map: &ClusterMap) -> Vec<String> {
     taken_out(map).into_iter().map(line).collect()
 }
 
-fn of_nodes(facts: &Facts<'_>) -> (State, String) {
-    let map = &facts.status.map;
+fn of_nodes(health: &Health) -> Finding {
+    let Health { status, served, tolerance, .. } = health;
+    let map = &status.map;
     if map.groups.is_empty() {
         let text = "No placement groups are laid yet: when all nodes have registered, `tenfour admin lay-groups` lays them.";
         return (State::Warning, text.to_owned());
     }
     let is_member = |id: &NodeId| !matches!(state_of(map, *id), "waiting" | "empty" | "out");
     let members: Vec<NodeId> = map.nodes.keys().copied().filter(is_member).collect();
-    let is_down = |id: &NodeId| map.nodes.get(id).is_some_and(|node| node.state == NodeState::Down);
-    let down: Vec<String> = members.iter().filter(|id| is_down(id)).map(ToString::to_string).collect();
-    let out = disks_out(facts.status).len();
-    let gone: Vec<String> = taken_out(map).iter().map(ToString::to_string).collect();
-    let (survives, usual) = (facts.redundancy.survives(facts.served), survives_when_whole(map));
+    let is_down = |id: &NodeId| served.nodes.get(id).is_some_and(|node| node.state == NodeState::Down);
+    let down: Vec<NodeId> = members.iter().copied().filter(is_down).collect();
+    let (out, gone) = (disks_out(status).len(), taken_out(map));
+    let planned = map.planned_tolerance().unwrap_or_default();
     let is_there = down.is_empty() && out == 0 && gone.is_empty();
-    let state = match survives {
+    let state = match tolerance {
         None => State::Critical,
-        Some(0) if usual > 0 => State::Critical,
-        Some(more) if !is_there || more < usual => State::Warning,
+        Some(Tolerance { nodes: 0, .. }) if planned.nodes > 0 => State::Critical,
+        Some(Tolerance { disks: 0, .. }) if planned.disks > 0 || !is_there => State::Critical,
+        Some(now) if !is_there || !now.covers(planned) => State::Warning,
         Some(_) => State::Ok,
     };
-    let who = match (&down[..], out) {
-        ([], 0) => match &gone[..] {
-            [] => format!("All {} nodes serve", members.len()),
-            [one] => format!("{} nodes serve, and {one} is out", members.len()),
-            some => {
-                format!("{} nodes serve, and {} are out ({})", members.len(), some.len(), some.join(", "))
-            }
-        },
-        ([], 1) => "A disk is out of service".to_owned(),
-        ([], out) => format!("{out} disks are out of service"),
-        ([one], _) => format!("Of {} nodes, {one} does not answer", members.len()),
-        (some, _) => {
-            format!("Of {} nodes, {} do not answer ({})", members.len(), some.len(), some.join(", "))
-        }
+    let count = members.len();
+    let who = match (&down[..], out, &gone[..]) {
+        ([], 0, []) if count == 1 => "The only node serves".to_owned(),
+        ([], 0, []) => format!("All {count} nodes serve"),
+        ([], 0, [one]) => format!("{count} nodes serve, and {one} is out"),
+        ([], 0, some) => format!("{count} nodes serve, and {} are out ({})", some.len(), joined(some)),
+        ([], 1, _) => "A disk is out of service".to_owned(),
+        ([], out, _) => format!("{out} disks are out of service"),
+        ([one], ..) => format!("Of {count} nodes, {one} does not answer"),
+        (some, ..) => format!("Of {count} nodes, {} do not answer ({})", some.len(), joined(some)),
     };
-    let may_be_lost = match survives {
+    let may_be_lost = match tolerance {
         None if is_there => "some objects cannot be read: too few of their shards are there".to_owned(),
         None => "some objects cannot be read until that is there again".to_owned(),
-        Some(0) if usual == 0 => "none may be lost: that takes four nodes or more".to_owned(),
-        Some(0) => "no further node may be lost".to_owned(),
-        Some(more) if is_there => format!("any {more} may be lost"),
-        Some(more) => format!("any {more} more may be lost"),
+        Some(now) => tolerance_in_words(*now, planned, is_there),
     };
-    let left = repair::sum(facts.status).shards_left;
-    let repair = match (state, left, repair::seconds_left(facts.status)) {
+    let repair = match (state, repair::sum(status).shards_left, repair::seconds_left(status)) {
         (State::Ok, ..) | (_, 0, _) => String::new(),
         (_, _, Some(seconds)) => format!("; repair takes about {} more", remaining(seconds)),
         (_, left, None) => format!("; repair has {left} shards left"),
@@ -178,88 +149,168 @@ fn of_nodes(facts: &Facts<'_>) -> (State, String) {
     (state, format!("{who}; {may_be_lost}{repair}."))
 }
 
-fn of_metadata(status: &MetadataStatus) -> Option<(State, String)> {
-    let silent: Vec<String> = status.silent.iter().map(ToString::to_string).collect();
-    let silent = silent.join(", ");
-    match (status.losses_survived(), silent.is_empty()) {
-        (None, _) => {
-            let text = "A metadata group has no majority of its replicas: start those that are down.";
-            Some((State::Critical, text.to_owned()))
-        }
-        (Some(0), false) => {
-            let text = format!("No other metadata replica may be lost: {silent} does not answer.");
-            Some((State::Critical, text))
-        }
-        (Some(0), true) => {
-            let text = "No metadata replica may be lost: one is catching up, or there are fewer than three.";
-            Some((State::Warning, text.to_owned()))
-        }
-        (Some(_), false) => Some((State::Warning, format!("A metadata replica does not answer: {silent}."))),
-        (Some(_), true) => None,
+fn tolerance_in_words(now: Tolerance, planned: Tolerance, is_there: bool) -> String {
+    let more = if is_there { "" } else { " more" };
+    let any = |count, unit| format!("any {count}{more} {unit}{}", if count == 1 { "" } else { "s" });
+    match (now.nodes, now.disks) {
+        (0, 0) if is_there && planned.disks == 0 => "no node or disk may be lost".to_owned(),
+        (0, 0) => "no further node or disk may be lost".to_owned(),
+        (0, disks) => format!("{} may be lost, but no node", any(disks, "disk")),
+        (nodes, disks) if nodes == disks => format!("any {nodes}{more} may be lost"),
+        (nodes, disks) => format!("{} or {} may be lost", any(nodes, "node"), any(disks, "disk")),
     }
 }
 
-fn of_room(status: &ClusterStatus) -> Option<(State, String)> {
+fn of_metadata(health: &Health) -> Option<Finding> {
+    let silent = joined(&health.metadata.silent);
+    Some(match (health.metadata.losses_survived(), silent.is_empty()) {
+        (None, _) => {
+            let text = "A metadata group has no majority of its replicas: start those that are down.";
+            (State::Critical, text.to_owned())
+        }
+        _ if !health.unavailable_groups.is_empty() => {
+            let groups = joined(&health.unavailable_groups);
+            (
+                State::Critical,
+                format!("Metadata groups do not respond ({groups}): requests for their objects fail."),
+            )
+        }
+        (Some(0), false) => {
+            (State::Critical, format!("No other metadata replica may be lost: {silent} does not answer."))
+        }
+        (Some(0), true) if health.has_all_replicas() => {
+            (State::Warning, "No metadata replica may be lost: there are fewer than three.".to_owned())
+        }
+        (Some(0), true) => {
+            (State::Warning, "No metadata replica may be lost: one is catching up.".to_owned())
+        }
+        (Some(_), false) => (State::Warning, format!("A metadata replica does not answer: {silent}.")),
+        (Some(_), true) if health.has_all_replicas() => return None,
+        (Some(_), true) => (State::Warning, "A metadata replica is catching up.".to_owned()),
+    })
+}
+
+fn of_room(Health { status, .. }: &Health) -> Option<Finding> {
     let room = SpaceUsage::of_cluster(status);
     room.fullest?;
-    let left = object_bytes_left(status).all;
+    let left = object_bytes_left(status);
     let stored = room.used_bytes / TOTAL_SHARDS as u64 * DATA_SHARDS as u64;
-    let percent = (u128::from(left) * 100 / u128::from(left + stored).max(1)) as u64;
-    let state = match percent {
-        _ if left == 0 => {
-            let text =
-                "There is no room for objects, and PUTs are refused: add disks or nodes, or delete objects.";
-            return Some((State::Critical, text.to_owned()));
+    let percent = (u128::from(left.all) * 100 / u128::from(left.all + stored).max(1)) as u64;
+    let scarce = || format!("{percent} % of the room for objects is left");
+    let (state, text) = match percent {
+        _ if left.all == 0 => {
+            (State::Critical, "There is no room for objects, and PUTs are refused".to_owned())
         }
-        ..ROOM_NEARLY_GONE => State::Critical,
-        ROOM_NEARLY_GONE..ROOM_SCARCE => State::Warning,
+        ..ROOM_NEARLY_GONE => (State::Critical, scarce()),
+        ROOM_NEARLY_GONE..ROOM_SCARCE => (State::Warning, scarce()),
+        _ if left.at_full_width == 0 => {
+            (State::Warning, "Some disks are full, so new objects survive fewer losses".to_owned())
+        }
         _ => return None,
     };
-    Some((
-        state,
-        format!("{percent} % of the room for objects is left: add disks or nodes, or delete objects."),
-    ))
+    Some((state, format!("{text}: add disks or nodes, or delete objects.")))
+}
+
+fn of_gateways(health: &Health) -> Option<Finding> {
+    let (silent, running): (Vec<_>, Vec<_>) = leases(&health.status).partition(GatewayLease::is_silent);
+    let (state, text) = match (silent.len(), running.len()) {
+        (0, 0) => (State::Warning, "No gateway is running, so no requests are served.".to_owned()),
+        (0, _) => return None,
+        (_, 0) => (State::Critical, "No gateway responds, so no requests are served.".to_owned()),
+        (silent, running) => {
+            (State::Warning, format!("Gateways do not respond: {silent} of {}.", silent + running))
+        }
+    };
+    Some((state, text))
+}
+
+/// Reasons why the reported tolerance may be too high.
+fn of_stripes(health: &Health) -> Option<Finding> {
+    if !health.stripes.complete {
+        let text =
+            "Not all stripes could be checked in time, so fewer losses may be survived than is reported.";
+        return Some((State::Warning, text.to_owned()));
+    }
+    // Repair also counts the shards that it merely moves.
+    let is_settled =
+        health.stripes.below == 0 && health.served.groups_at_full_width() == health.served.groups.len();
+    let left = repair::sum(&health.status).shards_left;
+    let text = format!(
+        "{left} missing or damaged shards are being rebuilt; until then their objects survive fewer losses."
+    );
+    (is_settled && left > 0).then_some((State::Warning, text))
+}
+
+fn of_garbage(health: &Health) -> Option<Finding> {
+    let text = "Garbage is not collected: if this is the right metadata, run `tenfour admin collect resume`.";
+    health
+        .status
+        .collect
+        .values()
+        .any(|node| node.targets_barred > 0)
+        .then(|| (State::Warning, text.to_owned()))
+}
+
+fn of_events(health: &Health) -> Option<Finding> {
+    let is_failing = health.events.values().any(|backlog| !backlog.error.is_empty());
+    is_failing.then(|| (State::Warning, "An event target does not accept its events.".to_owned()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disks::reconcile;
+    use crate::stripes::StripeRedundancy;
+    use std::collections::BTreeSet;
     use std::sync::Arc;
-    use tenfour_metadata::api::cluster::RepairProgress;
-    use tenfour_metadata::{GroupStatus, ReplicaStatus};
+    use tenfour_metadata::api::cluster::{ClusterStatus, CollectProgress, DiskOut, RepairProgress};
+    use tenfour_metadata::api::index::Backlog;
+    use tenfour_metadata::{GroupStatus, MetadataStatus, ReplicaStatus};
     use tenfour_placement::{Node, Target, TargetState, plan};
+    use tenfour_types::figures::DiskFigures;
     use tenfour_types::shard_service::TargetStatus;
-    use tenfour_types::{MetaGroupId, TargetId};
+    use tenfour_types::{LeaseId, MetaGroupId, TargetId};
 
     const GIB: u64 = 1 << 30;
 
-    fn cluster(nodes: u32, down: u32, used: u64) -> ClusterStatus {
-        let mut map = ClusterMap::default();
-        for id in 1..=nodes {
-            let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
-            map.nodes.insert(NodeId(id), node);
-            map.targets.insert(TargetId(id), Target { node: NodeId(id), weight: 1, state: TargetState::Up });
+    /// Disks of 100 GiB are dealt out to the nodes in turn, so disk 1 is the first of node 1.
+    fn cluster(nodes: u32, disks: u32, used_bytes: u64) -> ClusterStatus {
+        let mut status =
+            ClusterStatus { leases: vec![(LeaseId(1), "gateway".to_owned())], ..ClusterStatus::default() };
+        let map = Arc::make_mut(&mut status.map);
+        for id in 1..=disks {
+            let (node, target) = (NodeId((id - 1) % nodes + 1), TargetId(id));
+            map.nodes
+                .insert(node, Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up });
+            map.targets.insert(target, Target { node, weight: 1, state: TargetState::Up });
+            let disk = TargetStatus {
+                target,
+                healthy: true,
+                shards: 1,
+                used_bytes,
+                capacity_bytes: 100 * GIB,
+                flushes: 0,
+            };
+            status.targets.entry(node).or_default().push(disk);
         }
-        map.groups = plan(&map, 4);
-        for id in 1..=down {
-            map.nodes.entry(NodeId(id)).and_modify(|node| node.state = NodeState::Down);
-        }
-        let target = |id| TargetStatus {
-            target: TargetId(id),
-            healthy: true,
-            shards: 1,
-            used_bytes: used,
-            capacity_bytes: 100 * GIB,
-            flushes: 0,
-        };
-        let targets = (1..=nodes).map(|id| (NodeId(id), vec![target(id)])).collect();
-        ClusterStatus { map: Arc::new(map), targets, ..ClusterStatus::default() }
+        map.groups = plan(map, 4);
+        status
+    }
+
+    fn with_nodes(mut status: ClusterStatus, count: u32, state: NodeState) -> ClusterStatus {
+        let nodes = Arc::make_mut(&mut status.map).nodes.values_mut();
+        nodes.take(count as usize).for_each(|node| node.state = state);
+        status
+    }
+
+    fn first_disk(status: &mut ClusterStatus) -> &mut TargetStatus {
+        &mut status.targets.get_mut(&NodeId(1)).unwrap()[0]
     }
 
     fn replicas(there: u64) -> MetadataStatus {
-        let group = |leader| GroupStatus {
+        let group = GroupStatus {
             group: MetaGroupId(0),
-            leader: Some(leader),
+            leader: Some(1),
             term: 1,
             voters: vec![1, 2, 3],
             learners: Vec::new(),
@@ -269,51 +320,135 @@ mod tests {
         };
         let one = |replica: u64| {
             let address = ([127, 0, 0, 1], replica as u16).into();
-            (address, ReplicaStatus { replica, groups: vec![group(1)] })
+            (address, ReplicaStatus { replica, groups: vec![group.clone()] })
         };
         let silent = (there + 1..=3).map(|replica| ([127, 0, 0, 1], replica as u16).into()).collect();
         MetadataStatus { replicas: (1..=there).map(one).collect(), silent }
     }
 
-    fn judged(status: &ClusterStatus, metadata: &MetadataStatus) -> Verdict {
-        let redundancy = StripeRedundancy { complete: true, ..StripeRedundancy::default() };
-        Verdict::of(&Facts { status, served: &status.map, redundancy: &redundancy, metadata })
+    fn health(status: ClusterStatus) -> Health {
+        Health::new(reconcile(status), BTreeSet::new(), replicas(3))
+    }
+
+    fn rated(status: ClusterStatus) -> (State, String) {
+        let verdict = Verdict::of(&health(status));
+        (verdict.state, verdict.sentence)
     }
 
     #[test]
-    fn one_sentence_says_what_serves_and_what_may_be_lost() {
-        let told = |nodes, down| {
-            let verdict = judged(&cluster(nodes, down, GIB), &replicas(3));
-            (verdict.state, verdict.sentence)
-        };
-        assert_eq!(told(14, 0), (State::Ok, "All 14 nodes serve; any 4 may be lost.".into()));
+    fn sentence_names_missing_nodes_and_the_tolerance() {
+        let down = |count| rated(with_nodes(cluster(14, 14, GIB), count, NodeState::Down));
+        assert_eq!(down(0), (State::Ok, "All 14 nodes serve; any 4 may be lost.".into()));
         assert_eq!(
-            told(14, 1),
+            down(1),
             (State::Warning, "Of 14 nodes, n1 does not answer; any 3 more may be lost.".into())
         );
-        let (state, sentence) = told(14, 4);
-        assert_eq!(state, State::Critical);
-        assert_eq!(sentence, "Of 14 nodes, 4 do not answer (n1, n2, n3, n4); no further node may be lost.");
-        assert_eq!(told(14, 5).0, State::Critical);
-        assert!(told(14, 5).1.contains("some objects cannot be read"));
-        assert_eq!(told(3, 0).0, State::Ok, "as many as there are cannot lose one");
-        assert!(judged(&ClusterStatus::default(), &replicas(3)).sentence.contains("lay-groups"));
+        let expected = "Of 14 nodes, 4 do not answer (n1, n2, n3, n4); no further node or disk may be lost.";
+        assert_eq!(down(4), (State::Critical, expected.into()));
+        assert!(matches!(down(5), (State::Critical, text) if text.contains("some objects cannot be read")));
+        assert!(rated(ClusterStatus::default()).1.contains("lay-groups"));
     }
 
     #[test]
-    fn nodes_that_were_taken_out_are_missed_until_somebody_decides() {
-        let mut status = cluster(14, 0, GIB);
+    fn sentence_gives_the_disk_tolerance_where_it_differs() {
+        let ok = |text: &str| (State::Ok, text.to_owned());
+        assert_eq!(
+            rated(cluster(1, 4, GIB)),
+            ok("The only node serves; any 1 disk may be lost, but no node.")
+        );
+        assert_eq!(rated(cluster(3, 3, GIB)), ok("All 3 nodes serve; no node or disk may be lost."));
+        assert_eq!(
+            rated(cluster(4, 16, GIB)),
+            ok("All 4 nodes serve; any 1 node or any 4 disks may be lost.")
+        );
+        let mut host = cluster(1, 4, GIB);
+        first_disk(&mut host).healthy = false;
+        assert_eq!(rated(host).0, State::Critical);
+    }
+
+    #[test]
+    fn dead_disk_is_reported_after_its_rebuild_until_it_is_replaced() {
+        let mut status = cluster(14, 28, GIB);
         let map = Arc::make_mut(&mut status.map);
-        map.nodes.entry(NodeId(3)).and_modify(|node| node.state = NodeState::Out);
-        let verdict = judged(&status, &replicas(3));
+        map.targets.get_mut(&TargetId(1)).unwrap().state = TargetState::Poisoned;
+        map.groups = plan(map, 4);
+        assert_eq!(rated(status.clone()).0, State::Warning, "even if its node still calls it healthy");
+        first_disk(&mut status).healthy = false;
+        let in_folder = |folder: &str| {
+            let reason = DiskOut { target: TargetId(1), folder: folder.to_owned(), ..DiskOut::default() };
+            health(ClusterStatus { disks_out: [(NodeId(1), vec![reason])].into(), ..status.clone() })
+        };
+        let (dead, replaced) = (in_folder("/mnt/1"), in_folder(""));
+        assert_eq!((Verdict::of(&dead).state, disks_out(&dead.status).len()), (State::Warning, 1));
+        assert_eq!((Verdict::of(&replaced).state, disks_out(&replaced.status).len()), (State::Ok, 0));
+    }
+
+    #[test]
+    fn hung_disk_counts_as_lost() {
+        let mut status = cluster(14, 14, GIB);
+        let timing = DiskFigures { target: TargetId(1), busy_ms: 3_600_000, ..DiskFigures::default() };
+        status.figures.insert(NodeId(1), vec![timing]);
+        assert_eq!(health(status).tolerance, Some(Tolerance { nodes: 3, disks: 3 }));
+    }
+
+    #[test]
+    fn disk_filled_by_other_files_is_100_percent_used_and_stops_a_small_cluster() {
+        let mut status = cluster(1, 4, GIB);
+        first_disk(&mut status).capacity_bytes = GIB / 2;
+        let one_full = health(status.clone());
+        assert_eq!(object_bytes_left(&one_full.status).all, 0);
+        assert_eq!(Verdict::of(&one_full).state, State::Critical);
+        status.targets.values_mut().flatten().for_each(|disk| disk.capacity_bytes = GIB / 2);
+        assert_eq!(SpaceUsage::of_node(&health(status).status, NodeId(1)).used_percent(), Some(100.0));
+    }
+
+    #[test]
+    fn every_fault_changes_the_state() {
+        type Fault = fn(&mut Health);
+        let faults: [(State, Fault); 8] = [
+            (State::Critical, |health| health.unavailable_groups.push(MetaGroupId(1))),
+            (State::Critical, |health| health.metadata = replicas(2)),
+            (State::Critical, |health| health.status.holders_silent_ms = [(LeaseId(1), 3_600_000)].into()),
+            (State::Warning, |health| health.status.leases.clear()),
+            (State::Warning, |health| health.stripes = StripeRedundancy::default()),
+            (State::Warning, |health| {
+                health
+                    .status
+                    .repair
+                    .insert(NodeId(1), RepairProgress { shards_left: 1, ..RepairProgress::default() });
+            }),
+            (State::Warning, |health| {
+                health
+                    .status
+                    .collect
+                    .insert(NodeId(1), CollectProgress { targets_barred: 1, ..CollectProgress::default() });
+            }),
+            (State::Warning, |health| {
+                health
+                    .events
+                    .insert("hook".to_owned(), Backlog { error: "refused".into(), ..Backlog::default() });
+            }),
+        ];
+        for (number, (expected, fault)) in faults.into_iter().enumerate() {
+            let mut health = health(cluster(14, 14, GIB));
+            fault(&mut health);
+            assert_eq!(Verdict::of(&health).state, expected, "fault {number}");
+        }
+        let silent = Health::new(cluster(14, 14, GIB), [NodeId(2)].into(), replicas(3));
+        assert_eq!(Verdict::of(&silent).state, State::Warning);
+    }
+
+    #[test]
+    fn node_that_was_taken_out_is_reported_until_an_operator_decides() {
+        let verdict = Verdict::of(&health(with_nodes(cluster(14, 14, GIB), 1, NodeState::Out)));
         assert_eq!(verdict.state, State::Warning);
-        assert_eq!(verdict.sentence, "13 nodes serve, and n3 is out; any 3 more may be lost.");
-        assert!(verdict.notes[0].contains("`tenfour admin node return 3`"), "{verdict:?}");
+        assert_eq!(verdict.sentence, "13 nodes serve, and n1 is out; any 3 more may be lost.");
+        assert!(verdict.details[0].contains("`tenfour admin node return 1`"), "{verdict:?}");
     }
 
     #[test]
     fn repair_says_how_long_it_takes() {
-        let mut status = cluster(14, 1, GIB);
+        let mut status = with_nodes(cluster(14, 14, GIB), 1, NodeState::Down);
         let progress = RepairProgress {
             shards_left: 600,
             shards_rebuilt: 1,
@@ -322,19 +457,16 @@ mod tests {
             bytes_per_second: 2000,
         };
         status.repair.insert(NodeId(2), progress);
-        let sentence = judged(&status, &replicas(3)).sentence;
+        let (_, sentence) = rated(status);
         assert!(sentence.ends_with("any 3 more may be lost; repair takes about 5 min more."), "{sentence}");
     }
 
     #[test]
-    fn the_worst_comes_first_and_the_rest_is_noted() {
-        let verdict = judged(&cluster(14, 0, 99 * GIB), &replicas(3));
+    fn worst_finding_comes_first() {
+        let verdict = Verdict::of(&health(cluster(14, 14, 99 * GIB)));
         assert_eq!(verdict.state, State::Critical);
         assert!(verdict.sentence.contains("room for objects"), "{verdict:?}");
-        assert_eq!(verdict.notes, ["All 14 nodes serve; any 4 may be lost."]);
-        let verdict = judged(&cluster(14, 0, GIB), &replicas(2));
-        assert_eq!(verdict.state, State::Critical);
-        assert!(verdict.sentence.contains("127.0.0.1:3 does not answer"), "{verdict:?}");
-        assert!(judged(&cluster(14, 0, 85 * GIB), &replicas(3)).state == State::Warning);
+        assert_eq!(verdict.findings, ["All 14 nodes serve; any 4 may be lost."]);
+        assert_eq!(rated(cluster(14, 14, 85 * GIB)).0, State::Warning);
     }
 }

@@ -16,7 +16,7 @@ use crate::local::cluster::LocalCluster;
 use crate::local::console::ConsoleWish;
 use crate::local::fabric::FabricArguments;
 use crate::local::layout::ClusterOptions;
-use crate::report::stripes::{all_stripes, stripe_redundancy};
+use crate::report::stripes::{all_stripes, away_on};
 use crate::report::{self, cluster_status};
 use crate::table;
 use crate::units::{ByteSize, Period};
@@ -186,8 +186,8 @@ async fn whole_again(cluster: &LocalCluster, epoch: u64) -> Result<Duration> {
         // The map alone, which travels only when it has changed: what answers cost is measured too.
         let map = cluster.metadata().refresh_map().await?;
         let is_narrow = map.groups_at_full_width() < map.groups.len();
-        if map.epoch.0 > epoch && !is_narrow && stripe_redundancy(cluster.metadata(), &map).await?.below == 0
-        {
+        let targets: Vec<_> = map.targets.keys().copied().collect();
+        if map.epoch.0 > epoch && !is_narrow && away_on(cluster.metadata(), &targets).await? == 0 {
             return Ok(missing_since.map_or(Duration::ZERO, |since: Instant| since.elapsed()));
         }
         if map.epoch.0 > epoch {

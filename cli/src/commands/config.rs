@@ -4,6 +4,7 @@ use crate::config::{self, Credentials, GatewayFile, MetaFile, NodeFile, ProcessF
 use crate::files::{OfPath, write_private_text};
 use crate::local::keys::{access_key, make_master_key, secret_key};
 use crate::log::say;
+use crate::report::sizing;
 use crate::table;
 use crate::units::ByteSize;
 use anyhow::{Context, Result, bail};
@@ -11,6 +12,7 @@ use rand::RngExt;
 use serde::Serialize;
 use std::fs;
 use std::path::{Path, PathBuf};
+use tenfour_placement::Tolerance;
 use toml::Table;
 
 /// Subcommands of `tenfour config`.
@@ -113,6 +115,7 @@ fn new(arguments: &NewArguments) -> Result<()> {
         text += if position >= first_gateway { "gateway = true\n" } else { "" };
     }
     Shared::read(text.parse()?)?;
+    let disks_per_node = vec![config::expanded(disks)?.len(); nodes];
     make_master_key(&master)?;
     write_private_text(&key, &format!("{}\n", hex::encode(random.random::<[u8; 32]>())))?;
     config::write_private(&credentials, &Credentials { access_key: access_key(), secret_key: secret_key() })?;
@@ -123,7 +126,15 @@ fn new(arguments: &NewArguments) -> Result<()> {
          second nobody encrypted objects.",
         folder.display()
     ));
+    warn_if_small(&disks_per_node, replicas);
     Ok(())
+}
+
+fn warn_if_small(disks_per_node: &[usize], replicas: usize) {
+    // A file may describe no nodes at all.
+    let tolerance =
+        if disks_per_node.is_empty() { Tolerance::MAX } else { Tolerance::of_layout(disks_per_node) };
+    sizing::warnings(tolerance, Some(replicas)).iter().for_each(|warning| say(warning));
 }
 
 fn check(file: &Path) -> Result<()> {
@@ -139,7 +150,7 @@ fn check(file: &Path) -> Result<()> {
         return Ok(());
     }
     let shared = Shared::read(table).with_context(|| file.display().to_string())?;
-    let mut rows = Vec::new();
+    let (mut rows, mut disks_per_node, mut replicas) = (Vec::new(), Vec::new(), 0);
     for host in &shared.hosts {
         for role in host.roles() {
             let part = part(role, file, Some(&host.name))?;
@@ -151,11 +162,14 @@ fn check(file: &Path) -> Result<()> {
                 None => String::new(),
             };
             let disks = part.get("target").and_then(toml::Value::as_array).map_or(0, Vec::len);
+            disks_per_node.extend((role == "node").then_some(disks));
+            replicas += usize::from(role == "meta");
             let disks = if role == "node" { disks.to_string() } else { String::new() };
             rows.push(vec![host.name.clone(), role.to_owned(), listen, disks]);
         }
     }
     table::print(&["host", "process", "listens at", "disks"], &rows);
+    warn_if_small(&disks_per_node, replicas);
     Ok(())
 }
 

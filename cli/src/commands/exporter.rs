@@ -10,10 +10,9 @@ use crate::local::layout::counter_sockets;
 use crate::metrics::{self, Page};
 use crate::process::shutdown_signal;
 use crate::report::counters;
-use crate::report::health::as_served;
 use crate::report::lifecycle::Lifecycle;
-use crate::report::stripes::{StripeRedundancy, misplaced_redundancy};
-use crate::report::{backups, cluster_status, events, usage};
+use crate::report::model::{Budget, Health};
+use crate::report::{backups, usage};
 use anyhow::{Context, Result};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -24,9 +23,9 @@ use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
 /// Metadata has so long to answer a scrape; Prometheus waits for ten seconds unless it is told otherwise.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// Of that, for stripes with misplaced shards.
-const STRIPES_WITHIN: Duration = Duration::from_secs(4);
+const ANSWER_WITHIN: Duration = Duration::from_secs(8);
+/// Of that, for heartbeats, and again for stripes with misplaced shards. Not scaled, since Prometheus's timeout is not.
+const STEP_WITHIN: Duration = Duration::from_secs(3);
 /// And for what buckets hold.
 const BUCKETS_WITHIN: Duration = Duration::from_millis(500);
 
@@ -89,28 +88,27 @@ impl Exporter {
     async fn ask(&self, page: &mut Page) -> Result<()> {
         let metadata = self.metadata.get_or_try_init(|| connect(&self.section)).await?;
         // A replica that is gone holds up each of these for as long: all at once.
-        let (groups, waits, figures) =
-            tokio::join!(metadata.status(), metadata.flush_waits(), metadata.figures());
-        let groups = groups?;
-        let status = cluster_status(metadata).await?;
-        let backups = backups::of(metadata).await;
-        page.cluster(&status, &backups);
-        page.lifecycle(&Lifecycle::of(metadata).await);
-        page.events(&events::backlogs(metadata).await);
-        page.flushes(&waits);
-        page.disks(&status);
-        page.replicas(&figures);
+        let budget = Budget {
+            responses: STEP_WITHIN,
+            misplaced_stripes: STEP_WITHIN,
+            all_stripes: Duration::ZERO,
+            ..Budget::polling()
+        };
+        let (health, waits, figures, backups, lifecycle) = tokio::join!(
+            Health::collect(metadata, budget),
+            metadata.flush_waits(),
+            metadata.figures(),
+            backups::of(metadata),
+            Lifecycle::of(metadata),
+        );
+        let health = health?;
+        // The last await: a timeout after `page.health` would add a second health state.
         self.buckets(metadata, page).await;
-        let served = as_served(&status);
-        // A group without a leader does not answer: the rest is told all the same.
-        let looked =
-            timeout(STRIPES_WITHIN, misplaced_redundancy(metadata, &served, STRIPES_WITHIN / 2)).await;
-        let away =
-            looked.map_err(anyhow::Error::from).and_then(|looked| Ok(looked?)).unwrap_or_else(|error| {
-                tracing::warn!("the stripes were not looked at: {error:#}");
-                StripeRedundancy::default()
-            });
-        page.redundancy(&served, &away, &groups);
+        page.health(&health);
+        page.backups(&backups);
+        page.lifecycle(&lifecycle);
+        page.flushes(&waits);
+        page.replicas(&figures);
         Ok(())
     }
 

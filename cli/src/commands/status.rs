@@ -7,16 +7,13 @@ use crate::connect::{ClusterArguments, connect};
 use crate::local::layout::counter_sockets;
 use crate::report::counters::{self, Counters};
 use crate::report::disks::disks_out;
-use crate::report::gateways::gone_in_words;
 use crate::report::health::state_of;
 use crate::report::metadata_groups::{MetadataGroup, groups};
+use crate::report::model::Health;
 use crate::report::overview::{Look, Overview};
-use crate::report::rebalancing::waiting_in_words;
 use crate::report::space::SpaceUsage;
-use crate::report::stripes::survives_in_words;
-use crate::report::{
-    backups, events, garbage, keys, level, locations, repair, scrub, space, splitting, stripes,
-};
+use crate::report::verdict::Verdict;
+use crate::report::{backups, garbage, keys, level, locations, repair, scrub, space, splitting, stripes};
 use crate::table;
 use anyhow::Result;
 use numbers::UsedNumbers;
@@ -26,8 +23,8 @@ use tenfour_gateway::keys::keyring::Keyring;
 use tenfour_gateway::ops::dates::iso_date;
 use tenfour_metadata::Metadata;
 use tenfour_metadata::api::Config;
-use tenfour_placement::Node;
-use tenfour_types::NodeId;
+use tenfour_placement::{Node, NodeState};
+use tenfour_types::{NodeId, TargetId};
 
 /// Options of `tenfour status`.
 #[derive(clap::Args, Clone, Debug)]
@@ -40,12 +37,16 @@ pub struct StatusArguments {
     /// For monitoring: say in one line whether N more nodes and a metadata replica may be lost; exit status 1 if not.
     #[arg(long, value_name = "N", conflicts_with = "json")]
     check: Option<usize>,
+    /// The same for N more disks. Alone or with `--check 0`, it accepts a cluster that has fewer than three metadata replicas.
+    #[arg(long, value_name = "N", conflicts_with = "json")]
+    check_disks: Option<usize>,
 }
 
 /// Prints how the cluster fares.
 pub async fn run(arguments: StatusArguments) -> Result<()> {
-    if let Some(nodes) = arguments.check {
-        return check::run(&arguments.which, nodes).await;
+    if arguments.check.is_some() || arguments.check_disks.is_some() {
+        let required = check::Required { nodes: arguments.check.unwrap_or(0), disks: arguments.check_disks };
+        return check::run(&arguments.which, required).await;
     }
     let metadata = connect(&arguments.which.section()?).await?;
     let report = Report::of(&metadata, &arguments.which).await?;
@@ -83,10 +84,11 @@ impl Report {
 
     fn print(&self) {
         let overview = &self.overview;
-        let (status, map) = (&overview.status, &overview.status.map);
+        let Health { status, served, .. } = &overview.health;
+        let map = &status.map;
         println!("cluster {}   epoch {}   {}", status.cluster, map.epoch.0, level::in_words(&overview.level));
-        println!("placement groups at full width: {} of {}", map.groups_at_full_width(), map.groups.len());
-        println!("{}", stripes::in_words(&overview.redundancy));
+        println!("placement groups at full width: {} of {}", served.groups_at_full_width(), map.groups.len());
+        println!("{}", stripes::in_words(&overview.health.stripes));
         println!("{}", space::in_words(status));
         println!("{}", repair::in_words(status));
         println!("{}", garbage::in_words(status));
@@ -96,16 +98,10 @@ impl Report {
         if let Some(lifecycle) = overview.lifecycle.in_words(iso_date) {
             println!("{lifecycle}");
         }
-        if let Some(waiting) = waiting_in_words(map) {
-            println!("{waiting}");
-        }
         splitting::in_words(&overview.splits).iter().for_each(|split| println!("{split}"));
         locations::in_words(overview.locations.as_ref()).iter().for_each(|moves| println!("{moves}"));
         keys::in_words(&self.config, self.counters.as_ref()).iter().for_each(|line| println!("{line}"));
-        events::in_words(&overview.events).iter().for_each(|behind| println!("{behind}"));
-        gone_in_words(status).iter().for_each(|gone| println!("{gone}"));
-        disks_out(status).iter().for_each(|disk| println!("disk out of service: {disk}"));
-        println!("{}\n", survives_in_words(&overview.served, &overview.redundancy));
+        print_health(&overview.health);
         self.print_nodes();
         println!();
         self.print_metadata_groups();
@@ -118,15 +114,19 @@ impl Report {
     }
 
     fn print_nodes(&self) {
-        let Overview { status, served, .. } = &self.overview;
+        let health = &self.overview.health;
+        let Health { status, served, .. } = health;
         let map = &status.map;
         let row = |(id, node): (&NodeId, &Node)| {
-            let its = map.targets.iter().filter(|(_, target)| target.node == *id);
+            let reported = status.targets.get(id).map(Vec::as_slice).unwrap_or_default();
+            let is_replaced =
+                |target: TargetId| map.is_lost(target) && !reported.iter().any(|disk| disk.target == target);
+            let its = map.targets.iter().filter(|(disk, target)| target.node == *id && !is_replaced(**disk));
             let (usable, out): (Vec<_>, Vec<_>) = its.partition(|(target, _)| served.is_usable(**target));
             let silent = status.silent_ms.get(id).map_or("-".to_owned(), |silent| format!("{silent} ms"));
             vec![
                 id.to_string(),
-                if status.suspected.contains(id) { "suspect" } else { state_of(map, *id) }.to_owned(),
+                if health.is_suspected(*id) { "suspect" } else { state_of(map, *id) }.to_owned(),
                 format!("{} of {}", usable.len(), usable.len() + out.len()),
                 SpaceUsage::of_node(status, *id)
                     .used_percent()
@@ -155,9 +155,9 @@ impl Report {
         };
         table::print(
             &["metadata group", "leader", "term", "applied", "voters", "may lose"],
-            &groups(&self.overview.metadata).map(row).collect::<Vec<_>>(),
+            &groups(&self.overview.health.metadata).map(row).collect::<Vec<_>>(),
         );
-        for address in &self.overview.metadata.silent {
+        for address in &self.overview.health.metadata.silent {
             println!("  no answer from the metadata replica at {address}");
         }
     }
@@ -168,6 +168,24 @@ impl Report {
         told["gateways"] = json!(self.counters);
         told
     }
+}
+
+fn print_health(health: &Health) {
+    let Verdict { state, sentence, findings, details } = Verdict::of(health);
+    details.iter().for_each(|line| println!("{line}"));
+    let may_be_lost = |unit: &str, count: Option<usize>| match count {
+        _ if health.served.groups.is_empty() => "no placement groups are laid yet".to_owned(),
+        None => format!("some objects cannot be read until {unit}s return"),
+        Some(0) => format!("NO further {unit} may be lost"),
+        Some(more) => format!("any {more} more may be lost"),
+    };
+    let down = health.served.nodes.values().filter(|node| node.state != NodeState::Up).count();
+    let (nodes, disks) = health.tolerance.map(|tolerance| (tolerance.nodes, tolerance.disks)).unzip();
+    println!("nodes down: {down}; {}", may_be_lost("node", nodes));
+    println!("disks out: {}; {}", disks_out(&health.status).len(), may_be_lost("disk", disks));
+    println!("health: {}: {sentence}", state.name());
+    findings.iter().for_each(|finding| println!("  {finding}"));
+    println!();
 }
 
 /// What the gateways did, by transport and by stage, since they started.

@@ -2,9 +2,10 @@
 
 use crate::report::counters::Counters;
 use crate::report::lifecycle::Lifecycle;
+use crate::report::model::Health;
 use crate::report::space::{SpaceUsage, object_bytes_left};
-use crate::report::stripes::StripeRedundancy;
 use crate::report::usage::Held;
+use crate::report::verdict::{State, Verdict};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -13,10 +14,10 @@ use prometheus_client::registry::Registry;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::time::{SystemTime, UNIX_EPOCH};
+use tenfour_metadata::FlushWait;
 use tenfour_metadata::api::Backups;
 use tenfour_metadata::api::cluster::ClusterStatus;
 use tenfour_metadata::api::index::Backlog;
-use tenfour_metadata::{FlushWait, MetadataStatus};
 use tenfour_placement::{ClusterMap, NodeState};
 
 pub(super) type Labels = Vec<(&'static str, String)>;
@@ -61,12 +62,28 @@ impl Page {
     pub fn metadata_answers(&mut self, does: bool) {
         let help = "1 when the metadata service has answered this scrape; else there is nothing but what gateways count";
         self.gauge("metadata_answers", help, f64::from(u8::from(does)));
+        if !does {
+            self.health_state(State::Critical);
+        }
     }
 
-    /// Nodes and disks, and the newest backup.
-    pub fn cluster(&mut self, status: &ClusterStatus, backups: &Backups) {
-        self.nodes(status);
-        self.targets(status);
+    fn health_state(&mut self, state: State) {
+        let help = "The health that `tenfour status` reports: 0 ok, 1 warning, 2 critical";
+        self.gauge("health_state", help, f64::from(state as u8));
+    }
+
+    /// All metrics that derive from the health model.
+    pub fn health(&mut self, health: &Health) {
+        self.health_state(Verdict::of(health).state);
+        self.nodes(&health.status, &health.served);
+        self.targets(&health.status);
+        self.disks(&health.status);
+        self.events(&health.events);
+        self.redundancy(health);
+    }
+
+    /// The age of the newest backup.
+    pub fn backups(&mut self, backups: &Backups) {
         if let Some(newest) = backups.newest() {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
             let age = now - newest.taken_ms as f64 / 1e3;
@@ -89,7 +106,7 @@ impl Page {
     }
 
     /// By the names of their targets.
-    pub fn events(&mut self, backlogs: &BTreeMap<String, Backlog>) {
+    fn events(&mut self, backlogs: &BTreeMap<String, Backlog>) {
         let each = |value: fn(&Backlog) -> f64| {
             backlogs.iter().map(move |(target, backlog)| (vec![("target", target.clone())], value(backlog)))
         };
@@ -128,19 +145,22 @@ impl Page {
         self.gauges("metadata_flush_wait_seconds", help, values);
     }
 
-    /// By the map without the disks that are not served, and the stripes that have misplaced shards.
-    pub fn redundancy(&mut self, served: &ClusterMap, away: &StripeRedundancy, groups: &MetadataStatus) {
+    fn redundancy(&mut self, health: &Health) {
+        let Health { served, stripes, tolerance, .. } = health;
         // Numbers can be compared, and a metric that is missing wakes nobody.
         let or_none = |most: Option<usize>| most.map_or(-1.0, |most| most as f64);
         if !served.groups.is_empty() {
             let help =
                 "How many more nodes may be lost, whichever they are; -1: some objects cannot be read now";
-            self.gauge("nodes_that_may_be_lost", help, or_none(away.survives(served)));
+            self.gauge("nodes_that_may_be_lost", help, or_none(tolerance.map(|tolerance| tolerance.nodes)));
+            let help =
+                "How many more disks may be lost, whichever they are; -1: some objects cannot be read now";
+            self.gauge("disks_that_may_be_lost", help, or_none(tolerance.map(|tolerance| tolerance.disks)));
         }
         let help = "1 when all stripes were looked at that it takes to tell how many nodes may be lost; else it may be fewer";
-        self.gauge("stripes_counted_all", help, f64::from(u8::from(away.complete)));
-        let help = "How many more metadata replicas may be lost; -1: some metadata group has no majority now";
-        self.gauge("metadata_replicas_that_may_be_lost", help, or_none(groups.losses_survived()));
+        self.gauge("stripes_counted_all", help, f64::from(u8::from(stripes.complete)));
+        let help = "How many more metadata replicas may be lost; -1: some metadata group is unavailable now";
+        self.gauge("metadata_replicas_that_may_be_lost", help, or_none(health.replicas_that_may_be_lost()));
         self.gauge("placement_groups", "Placement groups", served.groups.len() as f64);
         let help = "Placement groups all of whose 14 targets are in service";
         self.gauge("placement_groups_at_full_width", help, served.groups_at_full_width() as f64);
@@ -152,8 +172,8 @@ impl Page {
         self.gauge("epoch", "Version of the cluster map", served.epoch.0 as f64);
     }
 
-    fn nodes(&mut self, status: &ClusterStatus) {
-        let nodes = || status.map.nodes.iter().map(|(id, node)| (vec![("node", id.0.to_string())], id, node));
+    fn nodes(&mut self, status: &ClusterStatus, served: &ClusterMap) {
+        let nodes = || served.nodes.iter().map(|(id, node)| (vec![("node", id.0.to_string())], id, node));
         let up = nodes().map(|(mut labels, _, node)| {
             labels.push(("rack", node.rack.clone()));
             (labels, f64::from(u8::from(node.state == NodeState::Up)))

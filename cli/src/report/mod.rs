@@ -5,5 +5,6 @@ pub mod keys;
 
 pub use tenfour_report::{
     backups, cluster_status, disks, events, garbage, gateways, health, level, lifecycle, locations,
-    metadata_groups, orders, overview, rebalancing, repair, scrub, space, splitting, stripes, usage,
+    metadata_groups, model, orders, overview, rebalancing, repair, scrub, sizing, space, splitting, stripes,
+    usage, verdict,
 };

@@ -77,6 +77,7 @@ async fn rights_decide_who_sees_the_cluster_and_who_drains_its_nodes() {
     let user = User { access_key, secret_key, display_name: "alice".to_owned(), enabled: true, root: false };
     cluster.command(ClusterCommand::PutUser { user }).await;
 
+    cluster.send_heartbeats();
     let whole = get(address, ROOT, "cluster").await;
     assert_eq!((&whole["nodes_that_may_be_lost"], whole["nodes"].as_array().unwrap().len()), (&json!(4), 14));
     let health = whole["health"].to_string();

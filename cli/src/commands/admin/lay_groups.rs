@@ -5,6 +5,8 @@
 
 use crate::config::{Shared, read_table};
 use crate::connect::{ClusterArguments, connect, connect_within};
+use crate::log::say;
+use crate::report::sizing;
 use anyhow::{Result, bail};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -64,6 +66,12 @@ pub async fn run(which: &ClusterArguments, count: Option<u32>) -> Result<()> {
         }
         Err(refusal) => bail!("refused: {refusal}"),
     }
+    // The groups exist by now, so a failed status query must not fail the command.
+    let status = metadata.status().await.ok();
+    let replicas = status.and_then(|status| status.groups().map(|group| group.voters.len()).min());
+    sizing::warnings(map.planned_tolerance().unwrap_or_default(), replicas)
+        .iter()
+        .for_each(|warning| say(warning));
     Ok(())
 }
 

@@ -37,6 +37,8 @@ export interface Cluster {
   cluster: string;
   health: { state: "ok" | "warning" | "critical"; sentence: string; notes: string[] };
   nodes_that_may_be_lost: number | null;
+  disks_that_may_be_lost: number | null;
+  metadata_replicas_that_may_be_lost: number | null;
   stripes_unreadable: number;
   stripes_below_full_width: number;
   stripes_counted_all: boolean;

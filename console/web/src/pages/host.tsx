@@ -67,6 +67,7 @@ export function Host({ of, me }: PageProps) {
 function stateOf(disk: Disk, node: Node) {
   if (node.state === "DOWN" || node.state === "out") return <State kind="plain">as its node</State>;
   if (disk.late) return <State kind="warning">is being opened</State>;
+  if (disk.healthy === null && disk.state === "lost") return <State kind="plain">removed</State>;
   if (disk.healthy === false || disk.state === "lost") return <State kind="critical">out of service</State>;
   if (disk.state === "waiting") return <State kind="plain">waits to be let in</State>;
   if (disk.state === "draining" && node.state === "empty") return <State kind="plain">empty</State>;

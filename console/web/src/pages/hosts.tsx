@@ -134,7 +134,9 @@ export function Hosts({ me }: PageProps) {
 function Row({ node }: { node: Node }) {
   const { used, capacity } = usedOf(node);
   const percent = capacity ? (used / capacity) * 100 : 0;
-  const good = node.targets.filter((disk) => disk.healthy !== false && node.state !== "DOWN").length;
+  // A lost disk that its node no longer reports has been replaced or removed.
+  const disks = node.targets.filter((disk) => disk.state !== "lost" || disk.healthy !== null);
+  const good = disks.filter((disk) => disk.healthy !== false && node.state !== "DOWN").length;
   return (
     <tr>
       <th scope="row" class="short">
@@ -144,7 +146,7 @@ function Row({ node }: { node: Node }) {
         <StateOf node={node} />
       </td>
       <td class="short">
-        {good} of {node.targets.length}
+        {good} of {disks.length}
       </td>
       <td>
         <Bar percent={percent} label={`${bytes(used)} of ${bytes(capacity)}`} />{" "}

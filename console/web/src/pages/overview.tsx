@@ -60,9 +60,8 @@ function Troubles({ of }: { of: Cluster }) {
   const disks = of.nodes
     .filter((node) => !silent.includes(node))
     .flatMap((node) => node.targets.filter((disk) => disk.healthy === false).map((disk) => ({ node, disk })));
-  const replicas = of.metadata_groups.filter((group) => group.may_lose < 1);
   const notes = of.health.notes.filter((note) => !LISTED.test(note));
-  if (silent.length + disks.length + replicas.length + notes.length + of.waiting.length === 0) return null;
+  if (silent.length + disks.length + notes.length + of.waiting.length === 0) return null;
   return (
     <section aria-labelledby="troubles">
       <h2 id="troubles">What needs attention</h2>
@@ -89,14 +88,6 @@ function Troubles({ of }: { of: Cluster }) {
             <a class="button" href={href("host", { id: String(node.id), disk: String(disk.id) })}>
               {disk.late ? "Show it" : "Replace it"}
             </a>
-          </li>
-        ))}
-        {replicas.map((group) => (
-          <li key={group.group}>
-            <p>
-              <strong>Metadata group {group.group}</strong> has {group.voters} replicas:{" "}
-              {group.may_lose < 0 ? "it cannot answer." : "it survives the loss of none."} Start those that are missing.
-            </p>
           </li>
         ))}
         {of.waiting.length > 0 && (
@@ -144,15 +135,17 @@ function Repair({ of: { repair } }: { of: Cluster }) {
 }
 
 function MayBeLost({ of }: { of: Cluster }) {
-  const nodes = of.nodes_that_may_be_lost;
-  const replicas = Math.min(...of.metadata_groups.map((group) => group.may_lose));
-  const main = nodes === null ? "None: objects are unreadable" : `${counted(nodes, "more node")}`;
+  const { nodes_that_may_be_lost: nodes, disks_that_may_be_lost: disks } = of;
+  const replicas = of.metadata_replicas_that_may_be_lost;
+  const main =
+    nodes === null || disks === null
+      ? "None: objects are unreadable"
+      : `${counted(nodes, "more node")} or ${counted(disks, "disk")}`;
   return (
     <Figure name="May be lost" main={main}>
       <p>
         {of.stripes_unreadable > 0 && `${counted(of.stripes_unreadable, "stripe")} cannot be read now. `}
-        {Number.isFinite(replicas) &&
-          `${replicas > 0 ? counted(replicas, "metadata replica") : "No metadata replica"}. `}
+        {`${replicas ? counted(replicas, "metadata replica") : "No metadata replica"}. `}
         {!of.stripes_counted_all && "Not all objects could be looked at: it may be less."}
       </p>
     </Figure>

@@ -1,0 +1,168 @@
+//! The health model. `tenfour status` (text, JSON and `--check`), the console and the exporter all render one [`Health`].
+//!
+//! It counts only what is confirmed. A node without a recent heartbeat counts as down before the failure detector says so, and a metadata
+//! group counts as available only after it has served a linearizable read.
+
+use crate::health::{as_served, unheard};
+use crate::stripes::{StripeRedundancy, responds};
+use crate::{ReportError, cluster_status, events};
+use futures::future::join_all;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tenfour_metadata::api::cluster::ClusterStatus;
+use tenfour_metadata::api::index::Backlog;
+use tenfour_metadata::{Metadata, MetadataStatus};
+use tenfour_placement::{ClusterMap, NodeState, Tolerance};
+use tenfour_types::limits::NODE_HEARTBEAT_MS;
+use tenfour_types::{Level, MetaGroupId, NodeId, Scaled};
+use tokio::time::{Instant, sleep, timeout};
+
+const HEARTBEAT_POLL: Duration = Duration::from_millis(NODE_HEARTBEAT_MS / 2);
+
+/// Time limits for collecting a [`Health`].
+#[derive(Clone, Copy, Debug)]
+pub struct Budget {
+    /// How long before the start of the collection a heartbeat may have arrived and still count.
+    pub heartbeat_age: Duration,
+    /// The wait for such a heartbeat from every node, and for a response from every metadata group.
+    pub responses: Duration,
+    /// The scan of stripes with misplaced shards, which the tolerance depends on.
+    pub misplaced_stripes: Duration,
+    /// The scan of all stripes while placement groups are degraded, which only the number of degraded stripes depends on.
+    pub all_stripes: Duration,
+}
+
+impl Budget {
+    /// For an operator who waits for exact numbers.
+    pub fn thorough() -> Self {
+        let scan = Duration::from_secs(20).scaled();
+        Self { misplaced_stripes: scan, all_stripes: scan, ..Self::check() }
+    }
+
+    /// For a monitoring system that needs a current tolerance within ten seconds.
+    pub fn check() -> Self {
+        Self {
+            heartbeat_age: Duration::ZERO,
+            responses: Duration::from_secs(3).scaled(),
+            misplaced_stripes: Duration::from_secs(4).scaled(),
+            all_stripes: Duration::ZERO,
+        }
+    }
+
+    /// For periodic polling: a healthy cluster is reported without waiting.
+    pub fn polling() -> Self {
+        Self {
+            heartbeat_age: Duration::from_millis(2 * NODE_HEARTBEAT_MS).scaled(),
+            misplaced_stripes: Duration::from_secs(2).scaled(),
+            all_stripes: Duration::from_millis(250).scaled(),
+            ..Self::check()
+        }
+    }
+}
+
+/// The state of a cluster at one moment. [`Verdict`](crate::verdict::Verdict) rates it.
+#[derive(Clone, Debug)]
+pub struct Health {
+    /// What group 0 knows of nodes, disks and gateways.
+    pub status: ClusterStatus,
+    /// Nodes that the map calls up, but that sent no heartbeat in time.
+    pub unheard: BTreeSet<NodeId>,
+    /// The map without those nodes, and without the disks that are out of service.
+    pub served: ClusterMap,
+    /// Stripes with missing or misplaced shards, according to `served`.
+    pub stripes: StripeRedundancy,
+    /// How many more nodes or disks may be lost; `None` if some objects cannot be read, or if there are no placement groups.
+    pub tolerance: Option<Tolerance>,
+    /// The metadata replicas.
+    pub metadata: MetadataStatus,
+    /// Metadata groups that served no read in time.
+    pub unavailable_groups: Vec<MetaGroupId>,
+    /// Undelivered events, by target.
+    pub events: BTreeMap<String, Backlog>,
+}
+
+impl Health {
+    /// Queries the cluster. Fails if group 0 is unavailable.
+    pub async fn collect(metadata: &Metadata, budget: Budget) -> Result<Self, ReportError> {
+        let groups = metadata.index_groups();
+        let (heard, replicas, responding, events) = futures::join!(
+            await_heartbeats(metadata, budget),
+            metadata.status(),
+            join_all(groups.iter().map(|group| responds(metadata, *group, budget.responses))),
+            timeout(budget.responses, events::backlogs(metadata)),
+        );
+        let (status, unheard) = heard?;
+        let mut health = Self::new(status, unheard, replicas?);
+        health.events = events.unwrap_or_default();
+        let mut available = Vec::new();
+        for (group, responded) in groups.into_iter().zip(responding) {
+            let list = if responded { &mut available } else { &mut health.unavailable_groups };
+            list.push(group);
+        }
+        let (misplaced, all) = (budget.misplaced_stripes, budget.all_stripes);
+        let mut stripes = StripeRedundancy::scan(metadata, &health.served, &available, misplaced, all).await;
+        if !health.unavailable_groups.is_empty() {
+            (stripes.complete, stripes.counts_exact) = (false, false);
+        }
+        Ok(health.with_stripes(stripes))
+    }
+
+    /// The health of a cluster whose stripes are all where their placement groups say.
+    pub fn new(status: ClusterStatus, unheard: BTreeSet<NodeId>, metadata: MetadataStatus) -> Self {
+        let mut served = as_served(&status);
+        let silent = served.nodes.iter_mut().filter(|(id, _)| unheard.contains(id));
+        silent.for_each(|(_, node)| node.state = NodeState::Down);
+        Self {
+            tolerance: served.tolerance(),
+            stripes: StripeRedundancy { complete: true, counts_exact: true, ..StripeRedundancy::default() },
+            unavailable_groups: Vec::new(),
+            events: BTreeMap::new(),
+            status,
+            unheard,
+            served,
+            metadata,
+        }
+    }
+
+    /// Adds the result of a scan, which can only lower the tolerance.
+    pub fn with_stripes(self, stripes: StripeRedundancy) -> Self {
+        let readable = self.tolerance.filter(|_| stripes.unreadable == 0);
+        let tolerance = readable.map(|groups| groups.lowest(stripes.worst.unwrap_or(groups)));
+        Self { stripes, tolerance, ..self }
+    }
+
+    /// Whether a node that the map calls up has been silent for too long.
+    pub fn is_suspected(&self, node: NodeId) -> bool {
+        self.unheard.contains(&node) || self.status.suspected.contains(&node)
+    }
+
+    /// How many more metadata replicas may be lost; `None` if a group is unavailable.
+    pub fn replicas_that_may_be_lost(&self) -> Option<usize> {
+        self.metadata.losses_survived().filter(|_| self.unavailable_groups.is_empty())
+    }
+
+    /// Whether every voter of every metadata group responds and has caught up.
+    pub fn has_all_replicas(&self) -> bool {
+        let Self { metadata, .. } = self;
+        metadata.silent.is_empty()
+            && metadata.groups().all(|group| metadata.voters(group).0 == group.voters.len())
+    }
+}
+
+/// Returns the status once every node has a recent heartbeat or the time is up, with the nodes that have none.
+async fn await_heartbeats(
+    metadata: &Metadata,
+    budget: Budget,
+) -> Result<(ClusterStatus, BTreeSet<NodeId>), ReportError> {
+    let start = Instant::now();
+    loop {
+        // Measured before the query, so that a slow response cannot make an old heartbeat count.
+        let waited = start.elapsed();
+        let status = cluster_status(metadata).await?;
+        let unheard = unheard(&status, waited + budget.heartbeat_age, metadata.level() > Level::FIRST);
+        if unheard.is_empty() || waited > budget.responses {
+            return Ok((status, unheard));
+        }
+        sleep(HEARTBEAT_POLL.scaled()).await;
+    }
+}
