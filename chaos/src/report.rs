@@ -2,6 +2,7 @@
 
 use crate::checks::Violation;
 use crate::checks::disks::Found;
+use crate::checks::health::Sample;
 use crate::faults::Done;
 use crate::load::history::Record;
 use crate::resources::Usage;
@@ -25,6 +26,10 @@ pub struct Run {
     pub whole: Option<Duration>,
     /// Keys that were read at the end, through every endpoint.
     pub verified: usize,
+    /// Samples of the health model during the load.
+    pub samples: Vec<Sample>,
+    /// The processes that were stopped at the end because the health model allowed it.
+    pub drilled: Vec<String>,
     /// What the processes used at the end.
     pub usage: BTreeMap<String, Usage>,
     /// Requests of intruders that were refused.
@@ -123,6 +128,13 @@ impl Run {
             let missed = if missed == 0 { String::new() } else { format!(", {missed} not done") };
             let _ = writeln!(out, "fault {kind:<12}{happened:>8}{missed}");
         }
+        let ok = self.samples.iter().filter(|sample| sample.is_ok).count();
+        let _ = writeln!(
+            out,
+            "\nhealth model: {} samples, {ok} of them ok; all data was readable without {:?}",
+            self.samples.len(),
+            self.drilled
+        );
         let most = self.usage.values().map(|usage| usage.memory_kib >> 10).max().unwrap_or(0);
         let descriptors = self.usage.values().map(|usage| usage.descriptors).max().unwrap_or(0);
         let after = |time: Option<Duration>| {

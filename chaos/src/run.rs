@@ -6,6 +6,7 @@ use crate::checks::availability;
 use crate::checks::availability::{HEALED_WITHIN, read_all, write_all};
 use crate::checks::convergence::{self, Table, WHOLE_WITHIN, never_at_rest};
 use crate::checks::disks::{self, Found};
+use crate::checks::health;
 use crate::checks::intruders::{Intruder, Intruders};
 use crate::checks::replicas::Elections;
 use crate::cluster::{BACKUP_EVERY, Cluster, KEYS, METAS, Wishes};
@@ -280,10 +281,13 @@ async fn play(
     guests.spawn(sharing::play(metadata.clone(), cluster.http.clone(), journal.clone(), seed, end));
     let processes = Processes { nodes: arguments.nodes, metas: METAS, gateways: arguments.gateways.into() };
     let planned = plan(seed, load.saturating_sub(2 * CALM), kinds, processes);
-    sleep(CALM.min(load / 4)).await;
-    let faults = inject(cluster, &metadata, planned, journal, seed).await;
-    let over = Instant::now();
-    let back = all_back(cluster, all, HEALED_WITHIN).await;
+    let injected = async {
+        sleep(CALM.min(load / 4)).await;
+        let faults = inject(cluster, &metadata, planned, journal, seed).await;
+        (faults, Instant::now(), all_back(cluster, all, HEALED_WITHIN).await)
+    };
+    let ((faults, over, back), samples) =
+        tokio::join!(injected, health::watch(cluster, &metadata, journal, end));
     workers.join_all().await;
     let mut came = Intruders::default();
     intruders.join_all().await.into_iter().for_each(|one| came.add(one));
@@ -304,13 +308,24 @@ async fn play(
         .map(|back| back.max(served_again(journal, over)));
     let began = over.elapsed();
     let patience = WHOLE_WITHIN.saturating_sub(began).max(LOOKED_AT_FOR);
+    let mut whole = convergence::until_whole(cluster, patience).await.ok().map(|took| began + took);
+    let mut drilled = Vec::new();
+    if whole.is_some() {
+        match health::drill(cluster, &metadata, seed).await {
+            Ok(stopped) => drilled = stopped,
+            Err(error) => violations.push(Violation::new("I13", format!("{error:#}"))),
+        }
+    }
+    // The drill is a fault of its own. Without one, the time is up already.
+    let patience = if whole.is_some() { WHOLE_WITHIN } else { Duration::ZERO };
+    let began = over.elapsed();
     // What was replaced stays in the table while somebody may read it, and the newest backup counts as a reader. When the gateways end, nodes
     // would collect it, and the disks would have less than the table tells.
-    let (mut table, mut whole) = (None, None);
+    let mut table = None;
     match convergence::wait(cluster, patience, true).await {
         Ok(rest) => {
             violations.extend(rest.violations());
-            whole = rest.whole.ok().map(|took| began + took);
+            whole = whole.or(rest.whole.ok().map(|took| began + took));
             table = rest.table.ok();
         }
         Err(error) => violations.push(never_at_rest(&error)),
@@ -326,6 +341,7 @@ async fn play(
     let (found, history) = judged.await?;
     violations.extend(found);
     violations.extend(availability::check(&history, &faults));
+    violations.extend(health::check(&samples, &history, &faults));
     let run = Run {
         seed,
         load,
@@ -334,6 +350,8 @@ async fn play(
         healed,
         whole,
         verified,
+        samples,
+        drilled,
         usage,
         refused: came.refused,
         broken_off: came.broken_off,

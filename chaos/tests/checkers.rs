@@ -2,9 +2,16 @@
 
 use proptest::prelude::*;
 use tenfour_chaos::checks::check;
+use tenfour_chaos::checks::health::{self, Losses, Sample};
 use tenfour_chaos::checks::register::{self, Verdict};
+use tenfour_chaos::faults::Done;
 use tenfour_chaos::load::history::{Action, Condition, Deed, Listed, Outcome, Record, load, save};
 use tenfour_chaos::load::value::Value;
+use tenfour_chaos::schedule::Kind;
+use tenfour_placement::{ClusterMap, Node, NodeState, Target, TargetState, plan};
+use tenfour_types::{
+    Digest, Epoch, GroupId, LeaseId, MetaGroupId, NodeId, Override, ShardIndex, StripeId, StripeRow, TargetId,
+};
 
 fn record(key: &str, (began, ended): (u64, u64), action: Action, outcome: Outcome) -> Record {
     Record { client: 1, endpoint: "test".to_owned(), key: key.to_owned(), action, began, ended, outcome }
@@ -521,4 +528,82 @@ proptest! {
         let may_be_gone = stale.is_none() && late;
         prop_assert!(may_be_gone || matches!(verdict, Verdict::Violation(_)), "{verdict:?}");
     }
+}
+
+const SECOND: u64 = 1_000_000;
+
+fn losses(nodes: usize, disks: usize, replicas: usize) -> Losses {
+    Losses { nodes: Some(nodes), disks: Some(disks), replicas: Some(replicas) }
+}
+
+/// One `ok` sample per second, of a cluster that survives three nodes.
+fn samples(claims: &[Losses]) -> Vec<Sample> {
+    let sample = |(second, claimed): (u64, &Losses)| {
+        let began = second * SECOND;
+        Sample { began, ended: began + 1, is_ok: true, claimed: *claimed, bound: losses(3, 3, 0) }
+    };
+    (0..).zip(claims).map(sample).collect()
+}
+
+#[test]
+fn health_bound_follows_shard_locations_and_dead_processes() {
+    let mut map = ClusterMap::default();
+    for id in 1..=14_u32 {
+        let node = NodeId(id.div_ceil(2));
+        map.nodes.insert(node, Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up });
+        map.targets.insert(TargetId(id), Target { node, weight: 1, state: TargetState::Up });
+    }
+    map.groups = plan(&map, 1);
+    let id = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 1 };
+    let (digests, group, epoch) = ([Digest([0; 16]); 14], GroupId(0), Epoch(1));
+    let row = StripeRow { id, group, epoch, data_bytes: 1, live_bytes: 1, digests, overrides: Vec::new() };
+    let bound = |row: &StripeRow, down: &[&str]| {
+        Losses::at_most(&map, std::iter::once(row), &down.iter().map(|name| (*name).to_owned()).collect())
+    };
+    assert_eq!(bound(&row, &["gateway-1"]), losses(2, 4, 1));
+    assert_eq!(bound(&row, &["node-03", "meta-2"]), losses(1, 2, 0));
+    assert_eq!(bound(&row, &["node-01", "node-02", "node-07", "meta-1", "meta-2"]), Losses::NONE);
+    let overrides = ShardIndex::all().take(5).map(|index| Override { index, target: TargetId(1) }).collect();
+    assert_eq!(bound(&StripeRow { overrides, ..row.clone() }, &[]), losses(0, 0, 1));
+}
+
+#[test]
+fn health_claim_above_the_bound_is_a_violation_only_if_it_persists() {
+    let found = |claims: &[Losses]| health::check(&samples(claims), &[], &[]);
+    let truthful = losses(3, 3, 0);
+    assert!(found(&[truthful, losses(1, 2, 0), Losses::NONE, truthful]).is_empty());
+    for overstated in [losses(4, 3, 0), losses(3, 4, 0), losses(3, 3, 1)] {
+        assert!(found(&[overstated, overstated, truthful, overstated]).is_empty());
+        let violations = found(&[truthful, overstated, overstated, overstated]);
+        assert!(
+            matches!(&violations[..], [one] if (one.invariant, one.at) == ("I13", SECOND)),
+            "{violations:?}"
+        );
+    }
+}
+
+#[test]
+fn health_that_is_ok_while_all_writes_fail_is_a_violation() {
+    let when = |second: u64| (second * SECOND, second * SECOND + 10);
+    let failures = |seconds: u64| (1..=seconds).map(|second| lost(1, when(second))).collect::<Vec<_>>();
+    let ok = samples(&[losses(3, 3, 0); 20]);
+    let count = |samples: &[Sample], history: &[Record], faults: &[Done]| {
+        health::check(samples, history, faults).len()
+    };
+    assert_eq!(count(&ok, &failures(15), &[]), 1);
+    assert_eq!(count(&ok, &failures(5), &[]), 0, "a short outage");
+    assert_eq!(count(&ok, &[failures(15), vec![put(2, when(8))]].concat(), &[]), 0, "some writes succeed");
+    let mut noticed = ok.clone();
+    noticed[8].is_ok = false;
+    assert_eq!(count(&noticed, &failures(15), &[]), 0);
+    let fault = |kind, victim: &str| Done {
+        kind,
+        victim: victim.to_owned(),
+        at: 0,
+        until: 0,
+        note: String::new(),
+        happened: true,
+    };
+    assert_eq!(count(&ok, &failures(15), &[fault(Kind::KillGateway, "test")]), 0, "the gateway was dead");
+    assert_eq!(count(&ok, &failures(15), &[fault(Kind::KillMany, "node-01")]), 1, "dead nodes are no excuse");
 }

@@ -55,9 +55,18 @@ pub fn check(history: &[Record], faults: &[Done]) -> Option<Violation> {
 }
 
 fn is_excused(record: &Record, faults: &[Done]) -> bool {
+    is_gateway_hurt(record, faults) || overlaps(record, faults.iter().filter(|done| done.kind.is_too_much()))
+}
+
+/// Whether the request's gateway was the victim of a fault, and may not have recovered yet.
+pub fn is_gateway_hurt(record: &Record, faults: &[Done]) -> bool {
     let gateway = record.endpoint.split(' ').next().unwrap_or_default();
-    let hurts = |done: &&Done| done.happened && (done.victim == gateway || done.kind.is_too_much());
-    faults.iter().filter(hurts).any(|done| {
+    overlaps(record, faults.iter().filter(|done| done.victim == gateway))
+}
+
+/// Whether the request overlaps one of these faults or the recovery from it.
+fn overlaps<'a>(record: &Record, faults: impl Iterator<Item = &'a Done>) -> bool {
+    faults.filter(|done| done.happened).any(|done| {
         let over = match done.kind {
             Kind::StopGateway => BACK_TWICE_WITHIN,
             kind if kind.is_too_much() => ALL_BACK_WITHIN,

@@ -19,6 +19,7 @@ use tenfour_metadata::api::index::Waiting;
 use tenfour_metadata::api::{ClusterAnswer, ClusterQuery, IndexAnswer, IndexQuery};
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::Fabric;
+use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{NodeId, StripeRow};
 use tokio::time::{Instant, sleep};
 
@@ -37,6 +38,14 @@ pub struct Table {
     pub map: ClusterMap,
     /// Every stripe.
     pub rows: Vec<StripeRow>,
+}
+
+impl Table {
+    /// Reads the map and all rows, sorted by id.
+    pub async fn read(metadata: &Metadata) -> Result<Self> {
+        let map = metadata.refresh_map().await?;
+        Ok(Self { map: ClusterMap::clone(&map), rows: all_stripes(metadata).await? })
+    }
 }
 
 /// How a cluster came to rest.
@@ -153,23 +162,41 @@ pub async fn wait(cluster: &Cluster, patience: Duration, collected: bool) -> Res
     Ok(rest)
 }
 
+/// Waits until every stripe has 14 whole shards at home; returns how long that took.
+pub async fn until_whole(cluster: &Cluster, patience: Duration) -> Result<Duration> {
+    let gateway = internal_gateway(&cluster_section_of(&cluster.folder)?, Fabric::Auto).await?;
+    let whole = wait_while(patience, async || missing(&gateway).await).await;
+    gateway.shutdown().await;
+    whole
+}
+
+/// Waits until the metadata lists every stripe and the nodes that respond verify ten shards of each. No cache is involved.
+pub async fn until_readable(cluster: &Cluster, patience: Duration) -> Result<Duration> {
+    let section = cluster_section_of(&cluster.folder)?;
+    wait_while(patience, async || {
+        // Started in each attempt, since that needs the metadata too.
+        let gateway = internal_gateway(&section, Fabric::Auto).await?;
+        let found = async { widths(&gateway, &all_stripes(gateway.metadata()).await?).await }.await;
+        gateway.shutdown().await;
+        let found = found?;
+        let is_unreadable = found.stripes > 0 && found.narrowest < DATA_SHARDS;
+        Ok(is_unreadable.then(|| format!("a stripe has only {} intact shards", found.narrowest)))
+    })
+    .await
+}
+
 /// Waits until every stripe has 14 whole shards at home, for `patience` at most, and then, if that is wanted, until the
 /// garbage is `collected`; then compares so many metadata replicas. It asks through a gateway that serves nobody.
 pub async fn come_to_rest(gateway: &Gateway, replicas: usize, patience: Duration, collected: bool) -> Rest {
     let whole = wait_while(patience, async || missing(gateway).await).await;
     let collected = if collected { wait_for_collectors(gateway.metadata()).await.map(drop) } else { Ok(()) };
     let differing = replicas::compare(gateway.metadata(), replicas).await;
-    Rest { table: table(gateway).await, whole, collected, differing }
-}
-
-async fn table(gateway: &Gateway) -> Result<Table> {
-    let map = gateway.metadata().refresh_map().await?;
-    Ok(Table { map: ClusterMap::clone(&map), rows: all_stripes(gateway.metadata()).await? })
+    Rest { table: Table::read(gateway.metadata()).await, whole, collected, differing }
 }
 
 /// What is missing, if anything is.
 async fn missing(gateway: &Gateway) -> Result<Option<String>> {
-    let Table { map, rows } = table(gateway).await?;
+    let Table { map, rows } = Table::read(gateway.metadata()).await?;
     let (full, groups) = (map.groups_at_full_width(), map.groups.len());
     if full < groups {
         return Ok(Some(format!("{full} of {groups} placement groups are whole")));

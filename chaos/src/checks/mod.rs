@@ -3,6 +3,7 @@
 pub mod availability;
 pub mod convergence;
 pub mod disks;
+pub mod health;
 pub mod intruders;
 pub mod listing;
 pub mod register;

@@ -1,0 +1,240 @@
+//! Checks the health model (I13): it never overstates how many losses the cluster survives, and is never `ok` while all writes fail.
+//!
+//! [`watch`] samples the model during the faults, together with an upper bound of the truth that is computed without it: from the stripe
+//! table and from which processes `/proc` shows as dead or stopped. [`check`] compares the two. Slowness can only make the model more
+//! pessimistic and the bound more generous, so a loaded machine raises no false alarm. [`drill`] then stops as many processes as the model allows.
+
+use crate::checks::Violation;
+use crate::checks::availability::{BEHIND_A_BAD_LINE, HEALED_WITHIN, is_gateway_hurt};
+use crate::checks::convergence::{self, Table};
+use crate::cluster::{Cluster, METAS};
+use crate::faults::Done;
+use crate::load::history::{Action, Outcome, Record};
+use crate::load::workload::Journal;
+use anyhow::{Context, Result, bail};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
+use rustix::process::{Pid, Signal, kill_process};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tenfour_cli::report::model::{Budget, Health};
+use tenfour_cli::report::verdict::{State, Verdict};
+use tenfour_metadata::Metadata;
+use tenfour_placement::ClusterMap;
+use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
+use tenfour_types::{NodeId, ShardIndex, StripeRow, TargetId};
+use tokio::time::{Instant, sleep};
+
+const SAMPLE_PAUSE: Duration = Duration::from_millis(500);
+/// Consecutive samples that must overstate. A heartbeat that was in flight when its node died can mislead one.
+const SAMPLES_IN_A_ROW: usize = 3;
+/// Writes must fail without exception for this long, in µs. Gateways need a moment to reconnect after an outage.
+const OUTAGE_MIN: u64 = 10_000_000;
+
+/// How many more failures of each kind are survived; `None` if too many have happened already.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Losses {
+    /// Nodes.
+    pub nodes: Option<usize>,
+    /// Disks.
+    pub disks: Option<usize>,
+    /// Metadata replicas.
+    pub replicas: Option<usize>,
+}
+
+impl Losses {
+    /// The claim of a model that promises nothing.
+    pub const NONE: Self = Self { nodes: None, disks: None, replicas: None };
+
+    fn claimed_by(health: &Health) -> Self {
+        // After an incomplete scan the model itself says that its numbers may be too high.
+        let tolerance = health.tolerance.filter(|_| health.stripes.complete);
+        let (nodes, disks) = tolerance.map(|tolerance| (tolerance.nodes, tolerance.disks)).unzip();
+        Self { nodes, disks, replicas: health.replicas_that_may_be_lost() }
+    }
+
+    /// An upper bound for these stripes while the named processes are down. It shares no code with the model.
+    pub fn at_most<'a>(
+        map: &ClusterMap,
+        rows: impl Iterator<Item = &'a StripeRow>,
+        down: &BTreeSet<String>,
+    ) -> Self {
+        let metas_down = down.iter().filter(|name| name.starts_with("meta-")).count();
+        let replicas = (METAS as usize / 2).checked_sub(metas_down);
+        let node_down = |name: &String| Some(NodeId(name.strip_prefix("node-")?.parse().ok()?));
+        let nodes_down: BTreeSet<NodeId> = down.iter().filter_map(node_down).collect();
+        let is_alive = |target: &TargetId| {
+            !map.is_lost(*target) && map.node_of(*target).is_some_and(|node| !nodes_down.contains(&node))
+        };
+        let mut bound = Self { nodes: Some(PARITY_SHARDS), disks: Some(PARITY_SHARDS), replicas };
+        for row in rows {
+            let copies = ShardIndex::all().map(|index| map.holders(row, index).filter(is_alive).collect());
+            let shards: Vec<Vec<TargetId>> =
+                copies.filter(|copies: &Vec<TargetId>| !copies.is_empty()).collect();
+            bound.nodes = bound.nodes.min(survived(&shards, |target| map.node_of(target)));
+            bound.disks = bound.disks.min(survived(&shards, |target| target));
+        }
+        bound
+    }
+
+    fn exceeds(self, bound: Self) -> bool {
+        self.nodes > bound.nodes || self.disks > bound.disks || self.replicas > bound.replicas
+    }
+}
+
+/// Removes the failure domain with the most shards until fewer than ten are left. A shard that may have several copies is never lost.
+fn survived<D: Ord>(shards: &[Vec<TargetId>], domain_of: impl Fn(TargetId) -> D) -> Option<usize> {
+    let mut held: BTreeMap<D, usize> = BTreeMap::new();
+    for copies in shards {
+        if let [only] = copies[..] {
+            *held.entry(domain_of(only)).or_default() += 1;
+        }
+    }
+    let mut held: Vec<usize> = held.into_values().collect();
+    held.sort_unstable();
+    let left_after = |losses| shards.len() - held.iter().rev().take(losses).sum::<usize>();
+    (0..=PARITY_SHARDS).take_while(|losses| left_after(*losses) >= DATA_SHARDS).last()
+}
+
+/// One query of the health model.
+#[derive(Clone, Debug)]
+pub struct Sample {
+    /// When the query started, in µs.
+    pub began: u64,
+    /// When it ended.
+    pub ended: u64,
+    /// Whether the state was `ok`.
+    pub is_ok: bool,
+    /// What the model said may be lost.
+    pub claimed: Losses,
+    /// An upper bound that held throughout the query.
+    pub bound: Losses,
+}
+
+/// Samples the model until `end`.
+pub async fn watch(cluster: &Cluster, metadata: &Metadata, journal: &Journal, end: Instant) -> Vec<Sample> {
+    let mut samples = Vec::new();
+    let mut earlier = Table::read(metadata).await.ok();
+    while Instant::now() < end {
+        let (began, down_before) = (journal.now(), down(cluster));
+        let health = Health::collect(metadata, Budget::check()).await.ok();
+        let (ended, down_after) = (journal.now(), down(cluster));
+        let later = Table::read(metadata).await.ok();
+        let down_throughout = down_before.intersection(&down_after).map(|(name, _)| name.clone()).collect();
+        let bound = match (&earlier, &later) {
+            (Some(earlier), Some(later)) => {
+                Losses::at_most(&earlier.map, unchanged(earlier, later), &down_throughout)
+            }
+            _ => Losses::at_most(&ClusterMap::default(), std::iter::empty(), &down_throughout),
+        };
+        let is_ok = health.as_ref().is_some_and(|health| Verdict::of(health).state == State::Ok);
+        let claimed = health.as_ref().map_or(Losses::NONE, Losses::claimed_by);
+        samples.push(Sample { began, ended, is_ok, claimed, bound });
+        earlier = later;
+        sleep(SAMPLE_PAUSE).await;
+    }
+    samples
+}
+
+/// The live stripes whose shards are in the same places in both tables.
+fn unchanged<'a>(earlier: &'a Table, later: &'a Table) -> impl Iterator<Item = &'a StripeRow> {
+    earlier.rows.iter().filter(move |row| {
+        let found = later.rows.binary_search_by_key(&row.id, |other| other.id).ok().map(|at| &later.rows[at]);
+        found.is_some_and(|other| {
+            other.live_bytes > 0 && (other.group, &other.overrides) == (row.group, &row.overrides)
+        }) && earlier.map.row(row.group) == later.map.row(row.group)
+    })
+}
+
+/// The processes that are dead or stopped. A stopped one comes with its context switch counts, which change if it runs in between.
+fn down(cluster: &Cluster) -> BTreeSet<(String, String)> {
+    let pids = cluster.pids();
+    let down = |name: &String| {
+        let Some(pid) = pids.get(name) else { return Some((name.clone(), String::new())) };
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        let switches = status.lines().filter(|line| line.contains("ctxt_switches")).collect();
+        status.contains("State:\tT").then(|| (name.clone(), switches))
+    };
+    cluster.names.iter().filter_map(down).collect()
+}
+
+/// The first overstatement, and the first outage during which the model was `ok`.
+pub fn check(samples: &[Sample], history: &[Record], faults: &[Done]) -> Vec<Violation> {
+    let overstates = |run: &&[Sample]| run.iter().all(|sample| sample.claimed.exceeds(sample.bound));
+    let overstated = samples.windows(SAMPLES_IN_A_ROW).find(overstates).map(|run| {
+        let Sample { began, claimed, bound, .. } = &run[0];
+        let text = format!("the health model claimed {claimed:?}, but at most {bound:?} could be lost");
+        Violation { invariant: "I13", text, at: *began }
+    });
+    let mut healthy = samples.split(|sample| !sample.is_ok);
+    let outage = healthy.find_map(|run| outage(run.first()?.ended, run.last()?.began, history, faults));
+    overstated.into_iter().chain(outage).collect()
+}
+
+/// A stretch between two times in which writes through working gateways kept failing, and none succeeded.
+fn outage(from: u64, to: u64, history: &[Record], faults: &[Done]) -> Option<Violation> {
+    let is_put =
+        |record: &&Record| matches!(record.action, Action::Put { .. }) && record.client < BEHIND_A_BAD_LINE;
+    let mut puts: Vec<&Record> = history.iter().filter(is_put).filter(|put| put.ended <= to).collect();
+    puts.sort_by_key(|put| put.ended);
+    let has_failed = |put: &Record| {
+        matches!(put.outcome, Outcome::Failed(_) | Outcome::Unknown(_))
+            && put.began >= from
+            && !is_gateway_hurt(put, faults)
+    };
+    puts.split(|put| put.outcome == Outcome::Done).find_map(|stretch| {
+        let failed: Vec<&&Record> = stretch.iter().filter(|put| has_failed(put)).collect();
+        let (first, last) = (failed.first()?, failed.last()?);
+        let lasted = last.began.saturating_sub(first.ended);
+        let text = format!(
+            "the health model was ok while all {} PUTs in {} s failed; the first: {:?}",
+            failed.len(),
+            lasted / 1_000_000,
+            first.outcome
+        );
+        (lasted >= OUTAGE_MIN).then_some(Violation { invariant: "I13", text, at: first.ended })
+    })
+}
+
+/// Stops as many nodes and metadata replicas as the model allows, and verifies that every stripe still has ten intact shards. All shards must
+/// be intact beforehand, since the model cannot know of damage that nobody has found. Returns the names of the stopped processes.
+pub async fn drill(cluster: &Cluster, metadata: &Metadata, seed: u64) -> Result<Vec<String>> {
+    let (nodes, replicas) = claim(metadata).await?;
+    let (pids, mut random) = (cluster.pids(), StdRng::seed_from_u64(seed ^ 0xd211));
+    let mut victims = Vec::new();
+    for (role, count) in [("node-", nodes), ("meta-", replicas)] {
+        victims.extend(pids.iter().filter(|(name, _)| name.starts_with(role)).sample(&mut random, count));
+    }
+    let signal_all = |signal| {
+        let pids = victims.iter().filter_map(|(_, pid)| Pid::from_raw(**pid));
+        pids.filter(|pid| kill_process(*pid, signal).is_ok()).count()
+    };
+    let stopped = signal_all(Signal::STOP);
+    let readable = convergence::until_readable(cluster, HEALED_WITHIN).await;
+    signal_all(Signal::CONT);
+    let names: Vec<String> = victims.iter().map(|(name, _)| (*name).clone()).collect();
+    if stopped < nodes + replicas {
+        bail!("only {stopped} processes of {names:?} could be stopped");
+    }
+    readable.with_context(|| {
+        format!("the health model allowed the loss of {names:?}, but data was unreadable")
+    })?;
+    Ok(names)
+}
+
+/// The nodes and replicas that may be lost, as soon as the model gives both numbers.
+async fn claim(metadata: &Metadata) -> Result<(usize, usize)> {
+    let end = Instant::now() + HEALED_WITHIN;
+    loop {
+        let claimed =
+            Health::collect(metadata, Budget::check()).await.map(|health| Losses::claimed_by(&health));
+        match claimed {
+            Ok(Losses { nodes: Some(nodes), replicas: Some(replicas), .. }) => return Ok((nodes, replicas)),
+            other if Instant::now() > end => {
+                bail!("all stripes are whole, but the health model reports {other:?}")
+            }
+            _ => sleep(SAMPLE_PAUSE).await,
+        }
+    }
+}
