@@ -7,6 +7,8 @@
 pub const ARE_COMPILED_IN: bool = cfg!(feature = "planted-bugs");
 /// The variable of the environment that chooses one.
 pub const VARIABLE: &str = "TENFOUR_PLANTED_BUG";
+/// In a build with planted bugs, a metadata replica that finds this file in its directory removes it and makes its Raft cores panic.
+pub const RAFT_PANIC_FILE: &str = "inject-raft-panic";
 
 /// What can be wrong.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,11 +52,13 @@ pub enum Bug {
     NumberNotSealed,
     /// Nor whether it is the last one.
     EndNotSealed,
+    /// A metadata replica stays in service after a task of one of its Raft groups has died.
+    DeadCoreIgnored,
 }
 
 impl Bug {
     /// All of them.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::AckBeforeFsync,
         Self::FolderNotFsynced,
         Self::DigestIgnored,
@@ -74,6 +78,7 @@ impl Bug {
         Self::StripeNotSealed,
         Self::NumberNotSealed,
         Self::EndNotSealed,
+        Self::DeadCoreIgnored,
     ];
 
     /// The one of that name.
@@ -105,6 +110,7 @@ impl Bug {
             Self::StripeNotSealed => "stripe-not-sealed",
             Self::NumberNotSealed => "number-not-sealed",
             Self::EndNotSealed => "end-not-sealed",
+            Self::DeadCoreIgnored => "dead-core-ignored",
         }
     }
 }

@@ -1,19 +1,21 @@
 //! For operators: how the replicas fare, and changing who they are.
 
-use crate::client::{Metadata, MetadataError, MetadataStatus, ReplicaStatus};
+use crate::client::{GroupStatus, Metadata, MetadataError, MetadataStatus, ReplicaStatus};
 use crate::net::{ASKS_FIGURES, Frame, Kind, Link, LinkError, MembersRequest};
 use futures::future::join_all;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tenfour_types::figures::ReplicaFigures;
 use tenfour_types::level::HOST_NAMES;
 use tenfour_types::{HostPort, Level, MetaGroupId, Scaled};
 
 /// A replica tells its status within this.
 pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// First pause before a voter that lags is asked again; it doubles.
+const LAG_PAUSE: Duration = Duration::from_millis(8);
 /// A replica says who it is within this.
 const GREET_TIMEOUT: Duration = Duration::from_secs(5);
 /// A replica has read all of its tables within this.
@@ -33,8 +35,9 @@ pub struct FlushWait {
 }
 
 impl Metadata {
-    /// Every replica that this handle knows of, asked at once.
+    /// Every replica that this handle knows of, asked at once. Voters that lag behind their leader get up to a second to reach the position that it reported.
     pub async fn status(&self) -> Result<MetadataStatus, MetadataError> {
+        let deadline = Instant::now() + STATUS_TIMEOUT.scaled();
         let known = self.shared.router.all();
         let told = async |link: &Link| (link.address().clone(), status_of(link).await);
         let learn = async |link: &Link| futures::join!(told(link), self.learn_from(link)).0;
@@ -57,6 +60,12 @@ impl Metadata {
         if status.replicas.is_empty() {
             return Err(MetadataError::Unavailable("no replica answers".to_owned()));
         }
+        let targets = status.progress_targets();
+        let followed = status.replicas.iter_mut().filter_map(|(address, replica)| {
+            let link = links.iter().find(|link| *link.address() == *address)?;
+            Some(follow_progress(link, replica, &targets, deadline))
+        });
+        join_all(followed.collect::<Vec<_>>()).await;
         Ok(status)
     }
 
@@ -200,6 +209,35 @@ impl Metadata {
     ) -> Result<(), MetadataError> {
         let late = MetadataError::OutcomeUnknown;
         self.shared.router.ask(Kind::Members, group, request, CATCH_UP_TIMEOUT.scaled(), late).await
+    }
+}
+
+/// Polls a replica until it has reached the targets of the groups in which it votes, at least once, and updates the positions of those that lagged. Under
+/// load every follower is a few entries behind at any instant; only one that stays behind cannot stand in for another.
+async fn follow_progress(
+    link: &Link,
+    replica: &mut ReplicaStatus,
+    targets: &BTreeMap<MetaGroupId, (u64, Vec<u64>)>,
+    deadline: Instant,
+) {
+    let (id, mut pause) = (replica.replica, LAG_PAUSE.scaled());
+    let lags = |view: &GroupStatus| {
+        targets
+            .get(&view.group)
+            .is_some_and(|(index, voters)| voters.contains(&id) && view.applied_index < *index)
+    };
+    while replica.groups.iter().any(lags) {
+        tokio::time::sleep(pause.min(deadline.saturating_duration_since(Instant::now()))).await;
+        let Some(newer) = status_of(link).await.filter(|newer| newer.replica == id) else { return };
+        for view in replica.groups.iter_mut().filter(|view| lags(view)) {
+            if let Some(newer) = newer.groups.iter().find(|newer| newer.group == view.group) {
+                (view.last_log_index, view.applied_index) = (newer.last_log_index, newer.applied_index);
+            }
+        }
+        if Instant::now() >= deadline {
+            return;
+        }
+        pause *= 2;
     }
 }
 

@@ -1,7 +1,7 @@
 //! How the metadata service fares, for operators.
 
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use tenfour_types::{HostPort, MetaGroupId};
 
 /// A voter that lacks more entries than these has to catch up before it can stand in for another.
@@ -66,6 +66,12 @@ impl MetadataStatus {
         groups.into_iter().filter_map(|group| self.group(group))
     }
 
+    /// For each group that has a leader: the index that the leader has applied, and the voters.
+    pub(super) fn progress_targets(&self) -> BTreeMap<MetaGroupId, (u64, Vec<u64>)> {
+        let led = self.groups().filter(|view| self.leader(view.group).is_some());
+        led.map(|view| (view.group, (view.applied_index, view.voters.clone()))).collect()
+    }
+
     fn best_view(&self, group: MetaGroupId) -> Option<(u64, &GroupStatus)> {
         let views = self.replicas.iter().flat_map(|(_, replica)| {
             replica.groups.iter().filter(move |view| view.group == group).map(|view| (replica.replica, view))
@@ -78,8 +84,12 @@ impl MetadataStatus {
         self.groups().map(|view| self.voters(view).0.checked_sub(view.voters.len() / 2 + 1)).min()?
     }
 
-    /// Of a group's voters, as its leader sees it, how many are there with all but its newest entries, and how many answer but still catch up.
+    /// Of a group's voters, as its leader sees it, how many are up to date, and how many answer but are behind.
+    ///
+    /// A voter is behind if it lacks any entry that the leader had applied: [`Metadata::status`](crate::Metadata::status) has given it a second to get there.
     pub fn voters(&self, leader: &GroupStatus) -> (usize, usize) {
+        // Without a leader nobody learns what is committed, so small differences mean nothing.
+        let required = if self.leader(leader.group).is_some() { leader.applied_index } else { 0 };
         // One that has several addresses answers several times.
         let applied = |voter: &u64| {
             let (_, replica) = self.replicas.iter().find(|(_, replica)| replica.replica == *voter)?;
@@ -89,7 +99,8 @@ impl MetadataStatus {
         };
         // What the leader's log has no more comes with a whole snapshot.
         let is_there = |applied: &u64| {
-            applied + LAG_ENTRIES_MAX >= leader.last_log_index && *applied >= leader.purged_index
+            applied + LAG_ENTRIES_MAX >= leader.last_log_index
+                && *applied >= leader.purged_index.max(required)
         };
         let (there, behind): (Vec<u64>, Vec<u64>) =
             leader.voters.iter().filter_map(applied).partition(is_there);
@@ -121,12 +132,15 @@ mod tests {
             let replicas = [(applied[0], 1)].into_iter().chain(applied.into_iter().zip(1..));
             MetadataStatus { replicas: replicas.map(replica).collect(), silent: Vec::new() }
         };
-        let level = replicas([90_000, 89_000, 90_000]);
+        let level = replicas([90_000, 90_002, 90_000]);
         assert_eq!((level.voters(&view(90_000)), level.losses_survived()), ((3, 0), Some(1)));
-        let behind = replicas([90_000, 89_000, 0]);
+        let behind = replicas([90_000, 90_000, 89_999]);
         assert_eq!((behind.voters(&view(90_000)), behind.losses_survived()), ((2, 1), Some(0)));
         let purged = GroupStatus { purged_index: 89_500, ..view(90_000) };
-        assert_eq!(level.voters(&purged), (2, 1), "one needs a snapshot");
+        let mut leaderless = replicas([90_000, 89_000, 89_999]);
+        leaderless.replicas.iter_mut().for_each(|(_, replica)| replica.groups[0].leader = None);
+        assert_eq!(leaderless.voters(&view(90_000)), (3, 0));
+        assert_eq!(leaderless.voters(&purged), (2, 1), "one needs a snapshot");
         let mut lost = replicas([9, 9, 9]);
         let (_, third) = lost.replicas.last_mut().unwrap();
         third.groups = vec![GroupStatus { term: 0, voters: Vec::new(), ..view(0) }];

@@ -5,21 +5,22 @@
 
 use crate::raft::catching_up::{LAG_ENTRIES, Newest};
 use crate::raft::election::{self, has_returned, leader};
-use crate::raft::network::{NetworkFactory, Pulse, Shared};
+use crate::raft::network::{NetworkFactory, Pulse, Shared, survey};
 use crate::raft::proposer::Proposer;
 use crate::raft::reader::Reader;
 use crate::raft::reply::answer_soon;
 use crate::raft::timing::RaftTiming;
 use crate::raft::{AnswerCluster, Failure, Links, Machine, Outcome, Question, ReadReply, ReplyTo};
-use crate::raft_types::{ENVELOPE_BYTES_MAX, LogId, Raft, Replica, Vote};
-use crate::store::{GroupArchive, LogStore};
+use crate::raft_types::{ENVELOPE_BYTES_MAX, LogId, Raft, Replica, TypeConfig, Vote};
+use crate::store::{GroupArchive, JOIN_ANEW, LogStore};
 use bytes::Bytes;
-use openraft::raft::VoteResponse;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use openraft::{Config, SnapshotPolicy};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use tenfour_types::bugs::{Bug, RAFT_PANIC_FILE, is_planted};
 use tenfour_types::figures::{Histogram, Times};
 use tenfour_types::{MetaGroupId, Scaled};
 use tokio::sync::{Mutex, mpsc, oneshot};
@@ -86,9 +87,9 @@ impl Group {
         let network = factory.shared();
         let left = log.left_at();
         let raft_config = raft_config(group, timing, left.is_none())?;
-        let raft = Raft::new(replica, Arc::new(raft_config), factory, log.clone(), machine.clone())
-            .await
-            .map_err(|error| error.to_string())?;
+        let starting =
+            Box::pin(Raft::new(replica, Arc::new(raft_config), factory, log.clone(), machine.clone()));
+        let raft = network.supervisor.clone().run(starting).await.map_err(|error| error.to_string())?;
         let pulse = Pulse::start(raft.clone(), Arc::clone(&network), machine.applied(), timing);
         let (commands, waiting_commands) = mpsc::channel(WAITING_MAX);
         let (reads, waiting_reads) = mpsc::channel(WAITING_MAX);
@@ -104,6 +105,7 @@ impl Group {
         let tasks = vec![
             tokio::spawn(proposer.run(waiting_commands)),
             tokio::spawn(reader.run(waiting_reads)),
+            tokio::spawn(survey(raft.clone(), Arc::clone(&network), replica, timing)),
             tokio::spawn(election::stand(
                 raft.clone(),
                 timing,
@@ -181,9 +183,50 @@ impl Group {
         })
     }
 
-    /// The answer to a candidate; `None` when openraft is to give it.
-    pub(crate) fn refuses_candidates(&self) -> Option<VoteResponse<u64>> {
-        self.pulse.refuses()
+    /// Handles a candidate's request for this replica's vote.
+    pub(crate) async fn vote(&self, request: VoteRequest<u64>) -> Result<VoteResponse<u64>, String> {
+        if let Some(rejection) = self.pulse.refuses() {
+            return Ok(rejection);
+        }
+        // A peer's survey asks for no real vote, and must learn where this replica's own log ends.
+        if request.vote != Vote::default()
+            && let Some(rejection) = self.network.vote_guard.rejection(&request, self.stored_vote())
+        {
+            return Ok(rejection);
+        }
+        self.raft.vote(request).await.map_err(|error| error.to_string())
+    }
+
+    /// Handles a leader's entries or heartbeat.
+    pub(crate) async fn append(
+        &self,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendEntriesResponse<u64>, String> {
+        if let Some(applied) = self.contradicted_by(&request) {
+            let reason = format!(
+                "the leader's log lacks entries that this replica has applied, up to index {}: a majority has lost acknowledged writes, probably because a \
+                 replica was restored from a snapshot. This replica's directory may hold the only copy. To go back to its state, stop all replicas and run \
+                 `tenfour admin restore-metadata --from-replica` on it; to accept the loss, move the directory aside and {JOIN_ANEW}",
+                applied.index
+            );
+            self.network.supervisor.fail(reason.clone());
+            return Err(reason);
+        }
+        self.network.vote_guard.hear_commit(request.leader_commit);
+        self.raft.append_entries(request).await.map_err(|error| error.to_string())
+    }
+
+    /// The last applied entry, if a current leader has an entry of a later term at or before its index. Raft rules that out unless voters forgot what they
+    /// acknowledged; openraft would follow that leader, and the tables of the replicas would differ from then on.
+    fn contradicted_by(&self, request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
+        let applied = self.raft.data_metrics().borrow().last_applied?;
+        let mut ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
+        let contradicts = ids.any(|id| id.index <= applied.index && id > applied);
+        (contradicts && request.vote >= self.stored_vote()).then_some(applied)
+    }
+
+    fn stored_vote(&self) -> Vote {
+        self.log.vote().lock().unwrap_or_default()
     }
 
     /// Whether this replica may vote: one that has come back to a group that it had left knows first what it had acknowledged then.
@@ -232,11 +275,17 @@ impl Group {
         if self.is_held() {
             return None;
         }
-        let metrics = self.raft.metrics();
-        let failed = metrics.borrow().running_state.as_ref().err().map(ToString::to_string);
+        let failed = self.pulse.failure();
         // Tasks end with the group, or by a panic.
-        let ended = || self.tasks.iter().any(JoinHandle::is_finished).then(|| "a task has ended".to_owned());
+        let has_ended =
+            || self.tasks.iter().any(JoinHandle::is_finished) && !is_planted(Bug::DeadCoreIgnored);
+        let ended = || has_ended().then(|| "a task has ended".to_owned());
         failed.or_else(ended).map(|error| format!("Raft group {}: {error}", self.id.0))
+    }
+
+    /// Fault injection: makes openraft's core panic.
+    pub(crate) fn inject_panic(&self) {
+        self.raft.external_request(|_| panic!("{RAFT_PANIC_FILE}"));
     }
 
     /// Makes the table durable when enough has come since, and purges the log below it, but for what comes behind the entry `needed`.

@@ -1,18 +1,22 @@
-//! openraft's network over the metadata service's TCP: one connection to each peer process, shared by all groups.
+//! openraft's network over the metadata service's TCP: the connections to each peer process are shared by all groups.
 //!
 //! A peer is taken for a member only in the very life of its store that the membership names. Addresses come from the
 //! process's own configuration where it names the peer, else from the membership, so that a replica can move.
 
+mod append;
 mod catch_up;
 mod heartbeats;
 mod transfers;
+mod vote_guard;
 
 pub(crate) use heartbeats::{GroupHeartbeat, Pulse, send_heartbeats};
+pub(super) use vote_guard::survey;
 
 use crate::net::{Expect, Frame, Identity, Kind, Link, LinkError, Pipe};
 use crate::raft::CatchingUp;
-use crate::raft_types::{Replica, SnapshotMeta, TypeConfig, Vote};
+use crate::raft_types::{LogId, Replica, SnapshotMeta, Supervisor, TypeConfig, Vote};
 use crate::store::{GroupArchive, LogStore};
+use append::{InFlight, SizeLimit};
 use heartbeats::Pulses;
 use openraft::error::{
     Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
@@ -33,12 +37,28 @@ use tenfour_types::{HostPort, Scaled};
 use thiserror::Error;
 use tokio::sync::Notify;
 use transfers::Transfers;
+use vote_guard::VoteGuard;
 
 /// An unreachable peer is tried again after this.
 const BACKOFF: Duration = Duration::from_millis(150);
 
 /// By id and address, with the life of the replica's store.
-type Known = BTreeMap<(u64, HostPort), (u128, Arc<Link>)>;
+type Known = BTreeMap<(u64, HostPort), (u128, Arc<Peer>)>;
+
+/// The connections to one replica, shared by all groups.
+struct Peer {
+    link: Arc<Link>,
+    /// For large batches of entries.
+    bulk: Link,
+    limit: SizeLimit,
+}
+
+impl Peer {
+    fn new(address: HostPort, identity: &Identity, expect: Expect) -> Arc<Self> {
+        let link = || Link::new(address.clone(), identity.clone(), expect);
+        Arc::new(Self { link: Arc::new(link()), bulk: link(), limit: SizeLimit::default() })
+    }
+}
 
 /// The connections to the other replicas.
 pub(crate) struct Links {
@@ -57,6 +77,10 @@ impl Links {
 
     /// The connection to a member; an error text when its address is none.
     pub(crate) fn link(&self, id: u64, replica: &Replica) -> Result<Arc<Link>, String> {
+        Ok(Arc::clone(&self.peer(id, replica)?.link))
+    }
+
+    fn peer(&self, id: u64, replica: &Replica) -> Result<Arc<Peer>, String> {
         // Groups may name different addresses for a while. Where one is configured, one connection serves all of them.
         let address: HostPort = match self.configured.get(&id) {
             Some(address) => address.clone(),
@@ -64,15 +88,15 @@ impl Links {
         };
         let incarnation = replica.incarnation;
         let mut known = self.known.lock();
-        if let Some((found, link)) = known.get(&(id, address.clone()))
+        if let Some((found, peer)) = known.get(&(id, address.clone()))
             && *found == incarnation
         {
-            return Ok(Arc::clone(link));
+            return Ok(Arc::clone(peer));
         }
         let expect = Expect::Replica { id, incarnation };
-        let link = Arc::new(Link::new(address.clone(), self.identity.clone(), expect));
-        known.insert((id, address), (incarnation, Arc::clone(&link)));
-        Ok(link)
+        let peer = Peer::new(address.clone(), &self.identity, expect);
+        known.insert((id, address), (incarnation, Arc::clone(&peer)));
+        Ok(peer)
     }
 
     /// Ends all connections.
@@ -93,6 +117,8 @@ pub(super) struct Shared {
     pub(super) outvoted: Arc<Notify>,
     /// Told who is sent a snapshot.
     pub(super) catching_up: CatchingUp,
+    pub(super) supervisor: Supervisor,
+    pub(super) vote_guard: VoteGuard,
     /// This replica's vote, as it is on the disk.
     vote: Arc<Mutex<Option<Vote>>>,
     /// What replicas are sent that were away.
@@ -103,7 +129,18 @@ pub(super) struct Shared {
 impl NetworkFactory {
     pub(super) fn new(group: u16, links: Arc<Links>, log: LogStore, archive: GroupArchive) -> Self {
         let (outvoted, catching_up, vote) = (Arc::default(), CatchingUp::default(), log.vote());
-        Self(Arc::new(Shared { group, links, outvoted, catching_up, vote, log, archive }))
+        let (supervisor, vote_guard) = (Supervisor::default(), VoteGuard::default());
+        Self(Arc::new(Shared {
+            group,
+            links,
+            outvoted,
+            catching_up,
+            supervisor,
+            vote_guard,
+            vote,
+            log,
+            archive,
+        }))
     }
 
     pub(super) fn shared(&self) -> Arc<Shared> {
@@ -115,15 +152,18 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = Client;
 
     async fn new_client(&mut self, target: u64, node: &Replica) -> Client {
-        Client { peer: target, link: self.0.links.link(target, node), shared: self.shared() }
+        Client::new(target, self.0.links.peer(target, node), self.shared())
     }
 }
 
 /// Talks to one peer about one group.
 pub(crate) struct Client {
     peer: u64,
-    link: Result<Arc<Link>, String>,
+    connections: Result<Arc<Peer>, String>,
     shared: Arc<Shared>,
+    in_flight: Option<InFlight>,
+    /// The last entry that the peer acknowledged.
+    acknowledged: Option<LogId>,
 }
 
 /// What a snapshot's sender says first.
@@ -148,8 +188,36 @@ enum CallError {
 }
 
 impl Client {
+    fn new(peer: u64, connections: Result<Arc<Peer>, String>, shared: Arc<Shared>) -> Self {
+        Self { peer, connections, shared, in_flight: None, acknowledged: None }
+    }
+
+    fn connections(&self) -> Result<&Arc<Peer>, CallError> {
+        self.connections.as_ref().map_err(|text| CallError::Address(text.clone()))
+    }
+
     fn link(&self) -> Result<&Link, CallError> {
-        self.link.as_deref().map_err(|text| CallError::Address(text.clone()))
+        Ok(&self.connections()?.link)
+    }
+
+    /// Logs a peer that no longer has entries which it acknowledged. openraft resets its progress on the same response, and replicates to it again.
+    fn detect_rollback(
+        &mut self,
+        prev: Option<LogId>,
+        last: Option<LogId>,
+        response: &AppendEntriesResponse<u64>,
+    ) {
+        match response {
+            AppendEntriesResponse::Success => self.acknowledged = self.acknowledged.max(last),
+            AppendEntriesResponse::PartialSuccess(upto) => self.acknowledged = self.acknowledged.max(*upto),
+            AppendEntriesResponse::Conflict if prev <= self.acknowledged => tracing::warn!(
+                group = self.shared.group,
+                replica = self.peer,
+                acknowledged = self.acknowledged.take().map(|entry| entry.index),
+                "a metadata replica has lost log entries that it acknowledged; replicating them again. Was its directory restored from a snapshot?"
+            ),
+            AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => {}
+        }
     }
 
     /// openraft lets what a replaced leader has begun to send go on, from a log that is another's by now.
@@ -166,15 +234,8 @@ impl Client {
     ) -> Result<A, CallError> {
         let link = self.link()?;
         // openraft gives up what takes longer than this, and says so in words of its own, several times a second.
-        let late = Late { address: link.address().clone(), at: Instant::now() + wait.mul_f64(0.9) };
-        let answered = async { self.call_on(&*link.pipe().await?, wait, kind, fill).await }.await;
-        drop(late);
-        if let Err(CallError::Link(error @ (LinkError::Unreachable(..) | LinkError::WrongPeer(..)))) =
-            &answered
-        {
-            error.tell(Instant::now());
-        }
-        answered
+        let _late = Late::after(link.address(), wait);
+        self.call_on(&*link.pipe().await?, wait, kind, fill).await
     }
 
     async fn call_on<A: serde::de::DeserializeOwned>(
@@ -184,11 +245,14 @@ impl Client {
         kind: Kind,
         fill: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> Result<A, CallError> {
-        let answer = pipe.ask_within(wait, kind, self.shared.group, fill).await?;
-        match answer.kind {
-            Kind::Done => answer.decode().ok_or(CallError::Malformed),
-            _ => Err(CallError::Refused(refusal(&answer))),
-        }
+        response(&pipe.ask_within(wait, kind, self.shared.group, fill).await?)
+    }
+}
+
+fn response<A: serde::de::DeserializeOwned>(frame: &Frame) -> Result<A, CallError> {
+    match frame.kind {
+        Kind::Done => frame.decode().ok_or(CallError::Malformed),
+        _ => Err(CallError::Refused(refusal(frame))),
     }
 }
 
@@ -196,6 +260,12 @@ impl Client {
 struct Late {
     address: HostPort,
     at: Instant,
+}
+
+impl Late {
+    fn after(address: &HostPort, wait: Duration) -> Self {
+        Self { address: address.clone(), at: Instant::now() + wait.mul_f64(0.9) }
+    }
 }
 
 impl Drop for Late {
@@ -226,6 +296,9 @@ fn is_outvoted(request: &VoteRequest<u64>, response: &VoteResponse<u64>) -> bool
 type RpcError = RPCError<u64, Replica, RaftError<u64>>;
 
 fn rpc_error(error: CallError) -> RpcError {
+    if let CallError::Link(error @ (LinkError::Unreachable(..) | LinkError::WrongPeer(..))) = &error {
+        error.tell(Instant::now());
+    }
     match &error {
         CallError::Link(LinkError::Broken) => RPCError::Network(NetworkError::new(&error)),
         _ => RPCError::Unreachable(Unreachable::new(&error)),
@@ -239,7 +312,16 @@ impl RaftNetwork<TypeConfig> for Client {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RpcError> {
         self.check_leads(rpc.vote).map_err(rpc_error)?;
-        self.call(option.hard_ttl(), Kind::Append, fill(&rpc)).await.map_err(rpc_error)
+        let (prev, wait) = (rpc.prev_log_id, option.hard_ttl());
+        let last = rpc.entries.last().map(|entry| entry.log_id).or(prev);
+        let response = if rpc.entries.is_empty() {
+            self.call(wait, Kind::Append, fill(&rpc)).await
+        } else {
+            self.replicate(rpc, wait).await
+        };
+        let response = response.map_err(rpc_error)?;
+        self.detect_rollback(prev, last, &response);
+        Ok(response)
     }
 
     async fn install_snapshot(
@@ -259,6 +341,9 @@ impl RaftNetwork<TypeConfig> for Client {
         rpc: VoteRequest<u64>,
         option: RPCOption,
     ) -> Result<VoteResponse<u64>, RpcError> {
+        if let Some(rejection) = self.shared.vote_guard.rejection(&rpc, rpc.vote) {
+            return Ok(rejection);
+        }
         let response = self.call(option.hard_ttl(), Kind::Vote, fill(&rpc)).await.map_err(rpc_error)?;
         if is_outvoted(&rpc, &response) {
             self.shared.outvoted.notify_one();
@@ -298,7 +383,7 @@ mod tests {
     use super::*;
     use crate::client::{GroupStatus, ReplicaStatus};
     use crate::net::{FrameReader, Hello, Role};
-    use crate::raft_types::{LogId, SnapshotStream};
+    use crate::raft_types::SnapshotStream;
     use crate::store::{Database, Writer};
     use bytes::Bytes;
     use openraft::CommittedLeaderId;
@@ -402,11 +487,11 @@ mod tests {
     #[tokio::test]
     async fn a_snapshot_that_breaks_off_goes_on_where_it_was() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let link = Arc::new(Link::new(listener.local_addr().unwrap(), identity(), Expect::AnyReplica));
+        let peer = Peer::new(listener.local_addr().unwrap().into(), &identity(), Expect::AnyReplica);
         let arrived = Arc::<Mutex<Arrived>>::default();
         let replica = tokio::spawn(takes(listener, Arc::clone(&arrived)));
         let folder = tempfile::tempdir().unwrap();
-        let mut client = Client { peer: 2, link: Ok(link), shared: shared(folder.path()) };
+        let mut client = Client::new(2, Ok(peer), shared(folder.path()));
         let mut send = async |number: u8| {
             let (chunks, arriving) = tokio::sync::mpsc::channel(3);
             for part in 0..3 {
@@ -459,11 +544,11 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let replica = tokio::spawn(installs(listener, identity()));
-        let link = Arc::new(Link::new(address, identity(), Expect::AnyReplica));
+        let peer = Peer::new(address.into(), &identity(), Expect::AnyReplica);
         let folder = tempfile::tempdir().unwrap();
         let shared = shared(folder.path());
-        let client = || Client { peer: 2, link: Ok(Arc::clone(&link)), shared: Arc::clone(&shared) };
-        link.pipe().await.unwrap();
+        let client = || Client::new(2, Ok(Arc::clone(&peer)), Arc::clone(&shared));
+        peer.link.pipe().await.unwrap();
         let heartbeats = async {
             loop {
                 let (vote, entries) = (Vote::new(1, 1), Vec::new());
@@ -501,7 +586,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let shared = shared(folder.path());
         *shared.vote.lock() = Some(Vote::new(2, 3));
-        let mut client = Client { peer: 2, link: Err("nowhere".to_owned()), shared };
+        let mut client = Client::new(2, Err("nowhere".to_owned()), shared);
         let mut sent = async |vote| {
             let rpc =
                 AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };

@@ -3,8 +3,11 @@
 //! A log entry carries a batch of encoded envelopes. The leader checks that each decodes before it proposes it; followers and
 //! the log store only pass the bytes on, and apply decodes them.
 
+mod runtime;
 mod snapshot;
 
+pub use runtime::SupervisedRuntime;
+pub(crate) use runtime::Supervisor;
 pub use snapshot::SnapshotStream;
 
 use crate::api::{ClusterCommand, ClusterReply, IndexReply};
@@ -24,6 +27,7 @@ openraft::declare_raft_types!(
         Node = Replica,
         Entry = openraft::Entry<TypeConfig>,
         SnapshotData = SnapshotStream,
+        AsyncRuntime = SupervisedRuntime,
 );
 
 pub(crate) type Raft = openraft::Raft<TypeConfig>;

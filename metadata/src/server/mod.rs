@@ -339,3 +339,48 @@ impl MetadataServer {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::testing::{PATIENCE, PAUSE, free_address, start};
+    use super::*;
+    use crate::raft_types::SupervisedRuntime;
+    use openraft::AsyncRuntime;
+    use tokio::time::{sleep, timeout};
+
+    /// The failed replica is left running: the election must not depend on the end of its process.
+    async fn leader_reports_its_failure_and_is_replaced(fail: impl Fn(&Group)) {
+        let folder = tempfile::tempdir().unwrap();
+        let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
+        let servers = futures::future::join_all((1..=3).map(|id| start(id, &peers, folder.path()))).await;
+        let leader_except = async |id: u64| loop {
+            match servers.iter().find(|server| server.core.id != id && server.core.leads(1)) {
+                Some(leader) => break leader,
+                None => sleep(PAUSE).await,
+            }
+        };
+        let checked = async {
+            let leader = leader_except(0).await;
+            fail(&leader.core.group(1).unwrap());
+            let reason = leader.fatal().await;
+            assert!(reason.contains("Raft group 1: a task panicked"), "{reason}");
+            leader_except(leader.core.id).await;
+        };
+        timeout(PATIENCE, checked).await.unwrap();
+        futures::future::join_all(servers.into_iter().map(MetadataServer::shutdown)).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn panic_of_the_raft_core_takes_the_replica_out_of_service() {
+        leader_reports_its_failure_and_is_replaced(Group::inject_panic).await;
+    }
+
+    /// The core spawns its replication tasks in the same way.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn panic_of_a_task_spawned_by_the_raft_core_takes_the_replica_out_of_service() {
+        leader_reports_its_failure_and_is_replaced(|group| {
+            group.raft.external_request(|_| drop(SupervisedRuntime::spawn(async { panic!("injected") })));
+        })
+        .await;
+    }
+}

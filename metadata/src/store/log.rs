@@ -327,7 +327,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-fn entry_bytes(entry: &Entry) -> usize {
+/// Approximate size of an entry, in memory and encoded.
+pub(crate) fn entry_bytes(entry: &Entry) -> usize {
     ENTRY_BYTES
         + match &entry.payload {
             EntryPayload::Normal(batch) => batch.bytes(),

@@ -29,7 +29,7 @@ pub(crate) use archive::{ArchiveReader, GroupArchive};
 pub(crate) use database::Database;
 pub(crate) use identity::{Identity, IdentityError};
 pub(crate) use loaded::{Left, Loaded};
-pub(crate) use log::LogStore;
+pub(crate) use log::{LogStore, entry_bytes};
 pub(crate) use writer::Writer;
 
 use std::io;

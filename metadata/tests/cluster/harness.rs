@@ -196,6 +196,25 @@ impl Cluster {
         its.for_each(|(_, proxy)| proxy.broken.notify_waiters());
     }
 
+    /// Limits what each peer sends to a replica, over all its connections together.
+    pub fn throttle(&self, id: u64, bytes_per_second: u64) {
+        self.wires_to(id).for_each(|wire| wire.bytes_per_second.store(bytes_per_second, Ordering::Relaxed));
+    }
+
+    /// Bytes that its peers have sent to a replica.
+    pub fn bytes_sent_to(&self, id: u64) -> u64 {
+        self.wires_to(id).map(|wire| wire.bytes.load(Ordering::Relaxed)).sum()
+    }
+
+    fn wires_to(&self, id: u64) -> impl Iterator<Item = &Wire> {
+        self.proxies.iter().filter(move |((_, to), _)| *to == id).map(|(_, proxy)| &*proxy.wire)
+    }
+
+    /// Another address of a replica that was added later, at which its snapshots can be held back.
+    pub async fn proxy_for(&self, address: SocketAddr) -> SocketAddr {
+        Proxy::start(address, Arc::clone(&self.snapshots)).await.address
+    }
+
     pub fn client_config(&self) -> MetadataConfig {
         MetadataConfig::new(CLUSTER, key(), self.addresses.values().copied().collect())
     }
@@ -353,11 +372,32 @@ impl Snapshots {
     }
 }
 
+/// One direction of a link.
+#[derive(Default)]
+struct Wire {
+    /// 0: unlimited.
+    bytes_per_second: AtomicU64,
+    bytes: AtomicU64,
+    busy: tokio::sync::Mutex<()>,
+}
+
+impl Wire {
+    async fn carry(&self, bytes: usize) {
+        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        if let rate @ 1.. = self.bytes_per_second.load(Ordering::Relaxed) {
+            let _busy = self.busy.lock().await;
+            tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / rate as f64)).await;
+        }
+    }
+}
+
 /// Forwards connections; while it is cut, bytes wait in it.
 struct Proxy {
     address: SocketAddr,
     cut: Arc<watch::Sender<bool>>,
     broken: Arc<Notify>,
+    /// Towards the replica.
+    wire: Arc<Wire>,
 }
 
 impl Proxy {
@@ -366,22 +406,24 @@ impl Proxy {
         let address = listener.local_addr().unwrap();
         let cut = Arc::new(watch::Sender::new(false));
         let broken = Arc::new(Notify::new());
-        let (switch, end) = (Arc::clone(&cut), Arc::clone(&broken));
+        let wire = Arc::<Wire>::default();
+        let (switch, end, there) = (Arc::clone(&cut), Arc::clone(&broken), Arc::clone(&wire));
         tokio::spawn(async move {
             while let Ok((from, _)) = listener.accept().await {
                 let (switch, end, snapshots) = (switch.subscribe(), Arc::clone(&end), Arc::clone(&snapshots));
+                let (there, back) = (Arc::clone(&there), Wire::default());
                 tokio::spawn(async move {
                     let Ok(to) = TcpStream::connect(to).await else { return };
                     let ((a, b), (c, d)) = (from.into_split(), to.into_split());
                     tokio::select! {
-                        () = forward(a, d, switch.clone(), &snapshots) => {}
-                        () = forward(c, b, switch, &snapshots) => {}
+                        () = forward(a, d, switch.clone(), &snapshots, &there) => {}
+                        () = forward(c, b, switch, &snapshots, &back) => {}
                         () = end.notified() => {}
                     }
                 });
             }
         });
-        Self { address, cut, broken }
+        Self { address, cut, broken, wire }
     }
 }
 
@@ -390,12 +432,17 @@ async fn forward(
     mut to: tokio::net::tcp::OwnedWriteHalf,
     mut cut: watch::Receiver<bool>,
     snapshots: &Snapshots,
+    wire: &Wire,
 ) {
     let mut buffer = vec![0; 64 << 10];
     while let Ok(count @ 1..) = from.read(&mut buffer).await {
         snapshots.pass(&buffer[..count]).await;
-        if cut.wait_for(|cut| !cut).await.is_err() || to.write_all(&buffer[..count]).await.is_err() {
-            return;
+        // In packets, so that connections share a slow wire.
+        for packet in buffer[..count].chunks(8 << 10) {
+            wire.carry(packet.len()).await;
+            if cut.wait_for(|cut| !cut).await.is_err() || to.write_all(packet).await.is_err() {
+                return;
+            }
         }
     }
 }

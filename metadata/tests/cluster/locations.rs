@@ -1,7 +1,7 @@
 //! Groups that move between replicas while clients write, and while whoever leads them ends.
 
 use crate::harness::{Cluster, PATIENCE, Writer, leader_of, status_of};
-use crate::members::newcomer;
+use crate::members::{newcomer, purge};
 use crate::splits::{Load, begin, complete, listed, splits};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -175,5 +175,40 @@ async fn a_move_to_a_replica_that_is_gone_can_be_given_up() {
     settle(&metadata).await;
     is_on(&metadata, group, &[1, 2, 3]).await;
     assert_eq!(writer.tag("meanwhile").await, Some(1));
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn young_group_survives_a_death_while_its_learner_has_nothing() {
+    let mut cluster = Cluster::prepare(5).await;
+    cluster.start_all(true).await;
+    let writer = Writer::new(cluster.connect().await).await;
+    let (metadata, group) = (writer.metadata.clone(), writer.group("key"));
+    for number in 0..60 {
+        writer.write(&format!("key-{number}"), number).await;
+    }
+    purge(&cluster, &metadata).await;
+    let (host, listen) = newcomer(&cluster, 4).await;
+    metadata.cluster(ClusterCommand::SpreadGroups { is_on: false }).await.unwrap().unwrap();
+    metadata.add_host(4, cluster.proxy_for(listen).await).await.unwrap();
+
+    // The learner needs a snapshot, which is held back.
+    let begun = *cluster.snapshots.begun.borrow();
+    cluster.snapshots.let_through.send_replace(begun);
+    let leader = leader_of(&metadata, group).await;
+    let from = leader % 3 + 1;
+    metadata.cluster(moves(group, from, 4)).await.unwrap().unwrap();
+    let mut snapshots = cluster.snapshots.begun.subscribe();
+    tokio::time::timeout(PATIENCE, snapshots.wait_for(|now| *now > begun)).await.unwrap().unwrap();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(status_of(&metadata).await.group(group).unwrap().voters, [1, 2, 3]);
+    cluster.stop(leader).await;
+    writer.write("key", 1).await;
+
+    cluster.snapshots.let_through.send_replace(u64::MAX);
+    cluster.start_one(leader).await.unwrap();
+    settle(&metadata).await;
+    is_on(&metadata, group, &[leader, from % 3 + 1, 4]).await;
+    host.shutdown().await;
     cluster.stop_all().await;
 }

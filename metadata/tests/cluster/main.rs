@@ -10,5 +10,7 @@ mod joining;
 mod locations;
 mod members;
 mod restore;
+mod rollbacks;
 mod service;
+mod slow_links;
 mod splits;

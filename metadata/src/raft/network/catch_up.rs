@@ -10,12 +10,13 @@
 //!
 //! Between two steps there is a pause as long as the step took, so at most half of what the link, the disks and the other replica give goes into this.
 
+use super::append::transfer_timeout;
 use super::transfers::TableCopy;
 use super::{CallError, Client, SnapshotBegin, fill};
 use crate::client::ReplicaStatus;
 use crate::net::{Kind, Link, Pipe, SNAPSHOTS_RESUME};
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
-use crate::store::{ArchiveReader, LogStore};
+use crate::store::{ArchiveReader, LogStore, entry_bytes};
 use openraft::error::{Fatal, StreamingError, Unreachable};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{AnyError, RaftLogReader, Snapshot, StorageIOError};
@@ -27,7 +28,7 @@ use thiserror::Error;
 use tokio::sync::SemaphorePermit;
 use tokio::time::{sleep, timeout};
 
-/// A chunk of a snapshot, or a message of entries, is taken within this.
+/// Timeout of a request that carries no data.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Who is brought up to date hears of the leader so often.
 const HEARTBEAT: Duration = Duration::from_millis(250);
@@ -199,8 +200,9 @@ impl Client {
     ) -> Result<bool, TransferError> {
         self.check_leads(vote)?;
         let leader_commit = entries.last().map(|entry| entry.log_id).or(before);
+        let wait = transfer_timeout(entries.iter().map(entry_bytes).sum());
         let rpc = AppendEntriesRequest::<TypeConfig> { vote, prev_log_id: before, entries, leader_commit };
-        match self.call_on(pipe, STEP_TIMEOUT.scaled(), Kind::Append, fill(&rpc)).await? {
+        match self.call_on(pipe, wait, Kind::Append, fill(&rpc)).await? {
             AppendEntriesResponse::Success => Ok(true),
             AppendEntriesResponse::PartialSuccess(_) | AppendEntriesResponse::Conflict => Ok(false),
             AppendEntriesResponse::HigherVote(newer) => Err(TransferError::Replaced(newer)),
@@ -265,7 +267,8 @@ impl Client {
                 Ok(())
             };
             let step = Instant::now();
-            let () = self.call_on(pipe, STEP_TIMEOUT.scaled(), Kind::SnapshotChunk, with_session).await?;
+            let () =
+                self.call_on(pipe, transfer_timeout(chunk.len()), Kind::SnapshotChunk, with_session).await?;
             copy.acknowledged += chunk.len() as u64;
             copy.pending = None;
             pause(step).await;

@@ -11,11 +11,11 @@
 //!   any other the leader sends the real thing, and openraft draws the conclusion.
 //! - *It tells what is committed*, where that message was lost. A follower that has applied less than its leader asks for the real thing.
 //! - *It sends again what a follower did not take.* So a leader with entries that it has not applied, which a majority may lack, is not quiet.
-//! - *It finds a follower whose log is not what it was.* A store that lost something comes back as another replica, if at all, and is refused.
+//! - *It finds a follower whose log is not what it was.* One that was rolled back has applied less, or has just started, and asks for the real thing.
 //! - *It tells the leader that it is followed.* [`Pulse::is_followed`] counts the answers, by when their questions were sent. A vote that was
 //!   just given and is not on the disk yet makes no difference: who gives one may as well have answered just before.
 //! - *It shows that the leader's core goes on.* That waits for each flush of its log, so a leader whose disk hangs falls silent and is replaced. Here nothing is
-//!   said of a group whose core has waited for longer than a heartbeat, or has ended.
+//!   said of a group whose core has waited for longer than a heartbeat, or that has lost a task.
 //! - *It lets a leader go on that is no member any more* until others know: that is a tick's work, and a leader whose members change is not quiet.
 //!
 //! Peers below level 3 know no such message. A group with one of them has openraft's heartbeats, for all of its members.
@@ -34,6 +34,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
+use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{HostPort, Level, Scaled};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -160,9 +161,16 @@ impl Pulse {
         if *self.applied.borrow() < heartbeat.applied { Heard::Behind } else { Heard::Content }
     }
 
+    /// Why the group cannot continue in this process: its core has stopped, or one of its tasks has failed.
+    pub(crate) fn failure(&self) -> Option<String> {
+        let failed = self.network.supervisor.failure().filter(|_| !is_planted(Bug::DeadCoreIgnored));
+        let stopped = || self.raft.metrics().borrow().running_state.as_ref().err().map(ToString::to_string);
+        failed.map(str::to_owned).or_else(stopped)
+    }
+
     /// Whether openraft does nothing for the group, because its log is not written, or because it has ended: then it goes on to say that it leads.
     fn hangs(&self) -> bool {
-        self.network.log.waited_for() > self.heartbeat || self.raft.metrics().borrow().running_state.is_err()
+        self.network.log.waited_for() > self.heartbeat || self.failure().is_some()
     }
 
     /// Where this replica leads, and all members that are connected know these heartbeats: what it says, and to whom. Has openraft do what is left.
@@ -260,7 +268,7 @@ impl Links {
             Err(error) => return error.tell(Instant::now()),
         };
         let sent = Instant::now();
-        let late = Late { address: link.address().clone(), at: sent + wait.mul_f64(0.9) };
+        let late = Late::after(link.address(), wait);
         let answer = pipe.ask_within(wait, Kind::GroupHeartbeats, 0, fill(&heartbeats)).await;
         drop(late);
         let Some(needy) = answer.ok().as_ref().and_then(needy) else { return };

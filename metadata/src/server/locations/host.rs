@@ -61,7 +61,11 @@ async fn give(core: &Arc<Core>, founder: &Arc<Founder>) {
     }
     loop {
         tokio::time::sleep(ASK_EVERY.scaled()).await;
-        while clearing.try_join_next().is_some() {}
+        while let Some(cleared) = clearing.try_join_next() {
+            if let Err(error) = cleared {
+                core.die(format!("failed to remove a metadata group that has moved away: {error}"));
+            }
+        }
         let Some(view) = core.cluster.local().ok().filter(|view| view.locations.is_some()) else { continue };
         let is_elsewhere = |group: &Arc<Group>| {
             let locations = view.locations.as_ref();

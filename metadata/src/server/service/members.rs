@@ -10,7 +10,7 @@ use crate::server::Core;
 use crate::server::greeting::{self, Greeted};
 use crate::server::service::request::Request;
 use futures::future::{OptionFuture, join_all};
-use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::error::{ChangeMembershipError, ClientWriteError, Fatal, RaftError};
 use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -261,22 +261,33 @@ fn has_locations(core: &Core) -> bool {
 
 /// Adds a learner and waits until it has caught up. One that is there already is only waited for: openraft would write the membership once
 /// more, and with it begin all replication of the group again, and so the snapshot that is on its way to the learner.
+///
+/// openraft's own test, a lag of few entries, is passed by a learner of a young group that has nothing at all. It would become a voter that does not run the
+/// group or may not vote yet, and one more failure would leave the group without a majority. So it must also have the entry that made it a member.
 async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), ChangeError> {
-    if leads(group) && group.member(id).as_ref() == Some(&learner) {
-        let lag = group.raft.config().replication_lag_threshold;
+    let lag = group.raft.config().replication_lag_threshold;
+    loop {
+        if !leads(group) || group.member(id).as_ref() != Some(&learner) {
+            // Who does not lead says who does.
+            after_earlier_changes(group, || group.raft.add_learner(id, learner.clone(), false)).await?;
+        }
+        // From the core, because its metrics may not show the change yet.
+        let added = group.raft.with_raft_state(|state| *state.membership_state.effective().log_id()).await?;
         let is_over = |metrics: &RaftMetrics<u64, Replica>| {
             let Some(members) = &metrics.replication else { return true };
-            let has = members.get(&id).copied().flatten().map_or(0, |matching| matching.index);
-            has + lag >= metrics.last_log_index.unwrap_or(0)
-                || metrics.membership_config.membership().get_node(&id).is_none()
+            let Some(matching) = members.get(&id) else {
+                // It was removed again.
+                return *metrics.membership_config.log_id() >= added;
+            };
+            let last = metrics.last_log_index.unwrap_or(0);
+            *matching >= added && matching.is_some_and(|matching| matching.index + lag >= last)
         };
-        let _ = group.raft.wait(None).metrics(is_over, "the learner has caught up").await;
-        if leads(group) {
+        let waited = group.raft.wait(None).metrics(is_over, "the learner has caught up").await;
+        if waited.map_err(|_| ChangeError::Fatal(Fatal::Stopped))?.replication.is_some() {
             return Ok(());
         }
+        tokio::time::sleep(EARLIER_CHANGE_PAUSE.scaled()).await;
     }
-    // Who does not lead says who does.
-    after_earlier_changes(group, || group.raft.add_learner(id, learner.clone(), true)).await
 }
 
 /// The place that a replica under a new id takes: that of the member whose address it answers at. `None` when it has it already. Of several

@@ -105,9 +105,9 @@ pub(in crate::server) async fn serve(asked: &Request) {
             asked.refuse("this replica has yet to learn the group again");
         }
         Kind::Append => match asked.frame.decode::<AppendEntriesRequest<_>>() {
-            Some(request) => match group.raft.append_entries(request).await {
+            Some(request) => match group.append(request).await {
                 Ok(response) => asked.done(&response),
-                Err(error) => asked.refuse(error.to_string()),
+                Err(reason) => asked.refuse(reason),
             },
             None => asked.refuse("the entries are not readable"),
         },
@@ -116,12 +116,9 @@ pub(in crate::server) async fn serve(asked: &Request) {
             None => asked.refuse("the vote is not readable"),
         },
         Kind::Vote => match asked.frame.decode::<VoteRequest<u64>>() {
-            Some(request) => match group.refuses_candidates() {
-                Some(refusal) => asked.done(&refusal),
-                None => match group.raft.vote(request).await {
-                    Ok(response) => asked.done(&response),
-                    Err(error) => asked.refuse(error.to_string()),
-                },
+            Some(request) => match group.vote(request).await {
+                Ok(response) => asked.done(&response),
+                Err(reason) => asked.refuse(reason),
             },
             None => asked.refuse("the vote request is not readable"),
         },

@@ -121,13 +121,13 @@ fn spawn_begin(core: &Arc<Core>, config: &MetadataServerConfig, tasks: &mut Join
         root: config.root_user.clone(),
     };
     let core = Arc::clone(core);
-    tasks.spawn(async move {
+    tasks.spawn(Arc::clone(&core).watched("bootstrap", async move {
         let plan = plan_of(&core).await;
         while let Err(why) = begin(&core, &plan, &command).await {
             tracing::warn!(why, "the new cluster is not complete yet");
             tokio::time::sleep(ASK_AGAIN).await;
         }
-    });
+    }));
 }
 
 async fn begin(core: &Core, plan: &BTreeMap<u64, Replica>, command: &ClusterCommand) -> Result<(), String> {

@@ -32,9 +32,11 @@ use folder::{OpenGroup, ReplicaFolder};
 use past::Past;
 use std::collections::BTreeSet;
 use std::io;
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Instant;
+use tenfour_types::bugs::{self, RAFT_PANIC_FILE};
 use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
 use tenfour_types::{Level, MetaGroupId, Scaled};
 use tokio::net::TcpListener;
@@ -166,7 +168,7 @@ async fn start_as(
     tasks.spawn(watched("listener", Box::pin(service::listen(Arc::clone(&core), listener))));
     tasks.spawn(watched(
         "watch over the groups",
-        Box::pin(watch_over(Arc::clone(&core), Arc::clone(&database), writer.clone())),
+        Box::pin(watch_over(Arc::clone(&core), Arc::clone(&database), writer.clone(), config.folder.clone())),
     ));
     let heartbeats = send_heartbeats(Arc::clone(&core.links), config.timing);
     tasks.spawn(watched("heartbeats", Box::pin(heartbeats)));
@@ -220,7 +222,7 @@ fn check(config: &MetadataServerConfig) -> Result<(), StartError> {
 }
 
 /// Notices when a group or the store died, has logs checkpointed and purged, and ends what others left half done.
-async fn watch_over(core: Arc<Core>, database: Arc<Database>, writer: Writer) {
+async fn watch_over(core: Arc<Core>, database: Arc<Database>, writer: Writer, folder: PathBuf) {
     let dead = writer.dead();
     drop(writer);
     let mut joint_consensus = JointConsensus::default();
@@ -234,6 +236,9 @@ async fn watch_over(core: Arc<Core>, database: Arc<Database>, writer: Writer) {
         let taken = database.check_place().err().map(|why| why.to_string());
         if let Some(why) = taken.or(failed) {
             return core.die(damaged_tables::explained(&core, why));
+        }
+        if bugs::ARE_COMPILED_IN && std::fs::remove_file(folder.join(RAFT_PANIC_FILE)).is_ok() {
+            core.groups.iter().for_each(|group| group.inject_panic());
         }
         let free = database.free_disk_bytes().unwrap_or(u64::MAX);
         for group in core.groups.iter() {

@@ -32,7 +32,8 @@ pub(super) async fn look_for_past(
         Some(true) => Err(StartError::LostStore { id: core.id }),
         Some(false) => Ok(()),
         None => {
-            tasks.spawn(keep_looking_for_past(Arc::clone(core), past));
+            let looking = keep_looking_for_past(Arc::clone(core), past);
+            tasks.spawn(Arc::clone(core).watched("check for a lost store", looking));
             Ok(())
         }
     }

@@ -1,0 +1,195 @@
+//! Sends log entries over links of any speed.
+//!
+//! openraft gives every `AppendEntries` one heartbeat interval, whatever its size, and then sends it again. On a slow link the copies queue up behind
+//! each other and none is ever acknowledged in time. Therefore:
+//! - a request outlives openraft's timeout, and the retry waits for its response instead of sending a copy;
+//! - requests are cut to what the link has recently delivered within that timeout ([`SizeLimit`]);
+//! - large requests use a connection of their own, so that heartbeats, votes and reads do not queue behind them.
+
+use super::{CallError, Client, Late, Peer, fill, response};
+use crate::net::{Frame, Kind, LinkError, Pipe};
+use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
+use crate::store::entry_bytes;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+use tenfour_types::Scaled;
+use tokio::task::JoinSet;
+
+/// Bounds of a [`SizeLimit`], bytes.
+const LIMIT_MIN: usize = 32 << 10;
+const LIMIT_MAX: usize = 2 << 20;
+/// Larger requests use the bulk connection, bytes.
+const BULK_BYTES: usize = 16 << 10;
+/// A request is given up after this, plus the time that its bytes take at [`BYTES_PER_SECOND_MIN`].
+const BASE_TIMEOUT: Duration = Duration::from_secs(10);
+const BYTES_PER_SECOND_MIN: f64 = 16_384.0;
+
+/// How long a peer may take to acknowledge a message of this size.
+pub(super) fn transfer_timeout(bytes: usize) -> Duration {
+    (BASE_TIMEOUT + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN)).scaled()
+}
+
+/// Bytes of entries per request to one peer. All groups share it, and the latency of a request includes its wait behind those of other groups, so the limit
+/// also shrinks when many groups lag at once.
+pub(super) struct SizeLimit(AtomicUsize);
+
+impl Default for SizeLimit {
+    fn default() -> Self {
+        Self(AtomicUsize::new(LIMIT_MIN))
+    }
+}
+
+impl SizeLimit {
+    /// Drops the entries beyond the limit, but never the first. Returns the size of the rest.
+    fn cut(&self, entries: &mut Vec<Entry>) -> usize {
+        let (limit, mut bytes, mut count) = (self.0.load(Ordering::Relaxed), 0, 0);
+        for size in entries.iter().map(entry_bytes) {
+            if count > 0 && bytes + size > limit {
+                break;
+            }
+            (bytes, count) = (bytes + size, count + 1);
+        }
+        entries.truncate(count);
+        bytes
+    }
+
+    /// Moves the limit towards the size that would have taken `target`. It grows only while it holds entries back, and at most doubles.
+    fn adapt(&self, bytes: usize, was_cut: bool, took: Duration, target: Duration) {
+        let limit = self.0.load(Ordering::Relaxed);
+        let fitting = (bytes as f64 * target.div_duration_f64(took)) as usize;
+        let adapted = if took > target {
+            fitting.min(limit)
+        } else if was_cut {
+            fitting.clamp(limit, 2 * limit)
+        } else {
+            return;
+        };
+        self.0.store(adapted.clamp(LIMIT_MIN, LIMIT_MAX), Ordering::Relaxed);
+    }
+
+    fn reset(&self) {
+        self.0.store(LIMIT_MIN, Ordering::Relaxed);
+    }
+}
+
+/// A request whose response openraft has not received yet. Dropping it cancels the request.
+pub(super) struct InFlight {
+    vote: Vote,
+    prev: Option<LogId>,
+    last: Option<LogId>,
+    task: JoinSet<Result<Frame, LinkError>>,
+}
+
+impl InFlight {
+    fn start(peer: Arc<Peer>, group: u16, mut rpc: AppendEntriesRequest<TypeConfig>, wait: Duration) -> Self {
+        let offered = rpc.entries.len();
+        let bytes = peer.limit.cut(&mut rpc.entries);
+        let was_cut = rpc.entries.len() < offered;
+        let (vote, prev, last) = (rpc.vote, rpc.prev_log_id, last_of(&rpc));
+        let mut task = JoinSet::new();
+        task.spawn(async move {
+            let started = Instant::now();
+            let outcome = send(&peer, group, &rpc, bytes, wait).await;
+            match &outcome {
+                Ok(_) => peer.limit.adapt(bytes, was_cut, started.elapsed(), wait.mul_f64(0.75)),
+                Err(_) => peer.limit.reset(),
+            }
+            outcome
+        });
+        Self { vote, prev, last, task }
+    }
+
+    /// Whether this request carries the first entries of `rpc`. A leader never changes its own log, so positions are enough to tell.
+    fn is_prefix_of(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> bool {
+        (self.vote, self.prev) == (rpc.vote, rpc.prev_log_id) && self.last <= last_of(rpc)
+    }
+}
+
+fn last_of(rpc: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
+    rpc.entries.last().map(|entry| entry.log_id)
+}
+
+async fn send(
+    peer: &Peer,
+    group: u16,
+    rpc: &AppendEntriesRequest<TypeConfig>,
+    bytes: usize,
+    wait: Duration,
+) -> Result<Frame, LinkError> {
+    let (control, is_bulk) = (peer.link.pipe().await?, bytes > BULK_BYTES);
+    let pipe = if is_bulk { peer.bulk.pipe().await? } else { Arc::clone(&control) };
+    let outcome = tokio::select! {
+        biased;
+        outcome = pipe.ask_within(transfer_timeout(bytes), Kind::Append, group, fill(rpc)) => outcome,
+        () = keep_alive(&control, group, rpc.vote, wait) => Err(LinkError::Broken),
+    };
+    if is_bulk && outcome.is_err() {
+        pipe.close();
+    }
+    outcome
+}
+
+/// Sends heartbeats, which openraft suspends while entries are in flight. Returns once the connection has ended, as it does when they go unanswered.
+async fn keep_alive(control: &Pipe, group: u16, vote: Vote, interval: Duration) {
+    let heartbeat = AppendEntriesRequest::<TypeConfig> {
+        vote,
+        prev_log_id: None,
+        entries: Vec::new(),
+        leader_commit: None,
+    };
+    tokio::time::sleep(interval).await;
+    while control.is_open() {
+        let sent = control.ask_within(interval, Kind::Append, group, fill(&heartbeat));
+        let _ = futures::future::join(sent, tokio::time::sleep(interval)).await;
+    }
+}
+
+impl Client {
+    /// Sends the first entries of `rpc`, which must have some, unless they are in flight already. openraft drops this future after `wait`.
+    pub(super) async fn replicate(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        wait: Duration,
+    ) -> Result<AppendEntriesResponse<u64>, CallError> {
+        let (peer, group, wanted) = (Arc::clone(self.connections()?), self.shared.group, last_of(&rpc));
+        let late = Late::after(peer.link.address(), wait);
+        self.in_flight.take_if(|in_flight| !in_flight.is_prefix_of(&rpc));
+        let in_flight = self.in_flight.get_or_insert_with(|| InFlight::start(peer, group, rpc, wait));
+        let (last, joined) = (in_flight.last, in_flight.task.join_next().await);
+        self.in_flight = None;
+        drop(late);
+        let frame = joined.and_then(Result::ok).unwrap_or(Err(LinkError::Broken))?;
+        Ok(match response(&frame)? {
+            AppendEntriesResponse::Success if last < wanted => AppendEntriesResponse::PartialSuccess(last),
+            other => other,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TARGET: Duration = Duration::from_millis(200);
+
+    /// The limit after twenty full requests over a link of this speed.
+    fn settle(limit: &SizeLimit, bytes_per_second: f64) -> usize {
+        for _ in 0..20 {
+            let bytes = limit.0.load(Ordering::Relaxed);
+            limit.adapt(bytes, true, Duration::from_secs_f64(bytes as f64 / bytes_per_second), TARGET);
+        }
+        limit.0.load(Ordering::Relaxed)
+    }
+
+    #[test]
+    fn size_limit_follows_the_speed_of_the_link() {
+        let limit = SizeLimit::default();
+        assert_eq!(settle(&limit, 1e9), LIMIT_MAX);
+        assert!(settle(&limit, 1e6).abs_diff(200_000) < 100);
+        assert_eq!(settle(&limit, 1e4), LIMIT_MIN);
+        limit.adapt(100, false, Duration::from_micros(1), TARGET);
+        assert_eq!(limit.0.load(Ordering::Relaxed), LIMIT_MIN, "small requests say nothing about bandwidth");
+    }
+}

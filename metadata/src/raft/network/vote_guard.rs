@@ -1,0 +1,94 @@
+//! Keeps a replica whose directory was rolled back (restored from a volume snapshot, say) from electing a leader that lacks committed entries.
+//!
+//! Raft's election rule compares a candidate's log with the voter's own, and so relies on voters never forgetting. A replica cannot tell by itself
+//! that it was rolled back, so every replica also holds candidates, including itself, to what its peers have told it:
+//! - once it has heard from a leader, to that leader's commit position. No candidate that lacks it could win a correct election;
+//! - until then, to the most recent log among the voters that respond. That voter may be unable to win, so this applies only for a while after the start.
+//!
+//! Neither helps if the only replicas that still have the entries are down when the rolled-back one starts.
+
+use super::{Shared, fill, response};
+use crate::net::Kind;
+use crate::raft::timing::RaftTiming;
+use crate::raft_types::{LogId, Raft, Replica, Vote};
+use futures::future::join_all;
+use openraft::raft::{VoteRequest, VoteResponse};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tenfour_types::Scaled;
+
+/// For how many election timeouts after its start a replica defers to peers with more recent logs.
+const DEFER_ELECTION_TIMEOUTS: u32 = 10;
+
+/// What one group of this replica knows about the logs of its peers.
+#[derive(Default)]
+pub(in crate::raft) struct VoteGuard(Mutex<Known>);
+
+#[derive(Default)]
+struct Known {
+    /// The highest commit position that a leader has sent since the start.
+    committed: Option<LogId>,
+    /// The end of the most recent log that a survey has found.
+    surveyed: Option<LogId>,
+    has_surveyed: bool,
+}
+
+impl VoteGuard {
+    pub(in crate::raft) fn hear_commit(&self, committed: Option<LogId>) {
+        let mut known = self.0.lock();
+        known.committed = known.committed.max(committed);
+    }
+
+    /// The rejection of a candidate whose log is known to be too old, and of any during the first survey; `None` leaves the decision to openraft. `vote` is this replica's.
+    pub(in crate::raft) fn rejection(
+        &self,
+        request: &VoteRequest<u64>,
+        vote: Vote,
+    ) -> Option<VoteResponse<u64>> {
+        let known = self.0.lock();
+        let required = known.committed.or(known.surveyed);
+        let is_informed = known.has_surveyed || known.committed.is_some();
+        (!is_informed || request.last_log_id < required).then_some(VoteResponse {
+            vote,
+            vote_granted: false,
+            last_log_id: required,
+        })
+    }
+}
+
+/// Asks the other voters where their logs end, from the start of the group until it has a leader or the time to defer is over. Never returns.
+pub(in crate::raft) async fn survey(raft: Raft, network: Arc<Shared>, id: u64, timing: RaftTiming) {
+    let (guard, interval) = (&network.vote_guard, timing.heartbeat.scaled());
+    let end = Instant::now() + DEFER_ELECTION_TIMEOUTS * timing.election_max.scaled();
+    while Instant::now() < end && guard.0.lock().committed.is_none() && network.log.committed().is_none() {
+        let members = raft.with_raft_state(|state| Arc::clone(state.membership_state.effective())).await;
+        let Ok(members) = members else { break };
+        let others = members.voter_ids().filter(|voter| *voter != id);
+        let others: Vec<(u64, Replica)> =
+            others.filter_map(|voter| Some((voter, members.get_node(&voter)?.clone()))).collect();
+        let asked = others.iter().map(|(voter, replica)| last_log_of(&network, *voter, replica, interval));
+        let newest = join_all(asked).await.into_iter().max().flatten();
+        {
+            let mut known = guard.0.lock();
+            (known.surveyed, known.has_surveyed) = (known.surveyed.max(newest), true);
+        }
+        tokio::time::sleep(interval).await;
+    }
+    {
+        let mut known = guard.0.lock();
+        (known.surveyed, known.has_surveyed) = (None, true);
+    }
+    std::future::pending().await
+}
+
+/// A request for the lowest possible vote changes nothing, and replicas of every level reject it with the end of their log.
+async fn last_log_of(network: &Shared, id: u64, replica: &Replica, wait: Duration) -> Option<LogId> {
+    let asked = async {
+        let link = network.links.link(id, replica).ok()?;
+        let (pipe, request) = (link.pipe().await.ok()?, VoteRequest::new(Vote::default(), None));
+        let frame = pipe.ask_within(wait, Kind::Vote, network.group, fill(&request)).await.ok()?;
+        response::<VoteResponse<u64>>(&frame).ok()?.last_log_id
+    };
+    tokio::time::timeout(wait, asked).await.ok()?
+}

@@ -1,0 +1,89 @@
+//! A replica whose directory is restored from an earlier copy, as from a volume snapshot.
+
+use crate::harness::{Cluster, PATIENCE, Writer};
+use crate::members::caught_up;
+use futures::FutureExt;
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+use tenfour_metadata::{MetadataServer, MetadataServerConfig, RaftTiming};
+
+const OBJECTS: u8 = 50;
+
+/// Leaves replica 1 running as the only one that has the acknowledged objects: 3 was down when they were written, and 2 is rolled back. Both are stopped.
+async fn roll_back_replica_2() -> (Cluster, Writer) {
+    let mut cluster = Cluster::start().await;
+    let writer = Writer::new(cluster.connect().await).await;
+    let (directory, copy) = (cluster.folder(2), cluster.folder(2).with_extension("copy"));
+    caught_up(&writer.metadata, 2).await;
+    cluster.stop(2).await;
+    assert!(Command::new("cp").arg("-a").args([&directory, &copy]).status().unwrap().success());
+    cluster.start_one(2).await.unwrap();
+    caught_up(&writer.metadata, 3).await;
+    cluster.stop(3).await;
+    drop(cluster.connect().await);
+    for number in 0..OBJECTS {
+        writer.write(&format!("key-{number}"), number).await;
+    }
+    caught_up(&writer.metadata, 1).await;
+    cluster.stop(2).await;
+    fs::remove_dir_all(&directory).unwrap();
+    fs::rename(&copy, &directory).unwrap();
+    (cluster, writer)
+}
+
+async fn assert_nothing_lost(cluster: &Cluster, writer: &Writer) {
+    drop(cluster.connect().await);
+    for number in 0..OBJECTS {
+        assert_eq!(writer.tag(&format!("key-{number}")).await, Some(number));
+    }
+    for (id, server) in &cluster.servers {
+        assert_eq!(server.fatal().now_or_never(), None, "replica {id}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rolled_back_follower_is_replicated_again() {
+    let (mut cluster, writer) = roll_back_replica_2().await;
+    cluster.start_one(2).await.unwrap();
+    assert_nothing_lost(&cluster, &writer).await;
+    writer.write("after", 1).await;
+    caught_up(&writer.metadata, 2).await;
+    cluster.stop(1).await;
+    cluster.start_one(3).await.unwrap();
+    assert_nothing_lost(&cluster, &writer).await;
+    assert_eq!(writer.tag("after").await, Some(1));
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rolled_back_and_lagging_replicas_do_not_outvote_the_complete_one() {
+    let (mut cluster, writer) = roll_back_replica_2().await;
+    cluster.stop(1).await;
+    // Replicas 2 and 3 stand for election long before replica 1 does.
+    for (id, election_ms) in [(1, 4000), (2, 1500), (3, 1500)] {
+        let timing = RaftTiming {
+            heartbeat: Duration::from_millis(700),
+            election_min: Duration::from_millis(election_ms),
+            election_max: Duration::from_millis(election_ms + 500),
+        };
+        let config = MetadataServerConfig { timing, ..cluster.config(id) };
+        cluster.servers.insert(id, MetadataServer::start(config).await.unwrap());
+    }
+    assert_nothing_lost(&cluster, &writer).await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replica_with_writes_that_the_majority_lost_stops_instead_of_diverging() {
+    let (mut cluster, writer) = roll_back_replica_2().await;
+    cluster.servers[&1].checkpoint().await;
+    cluster.stop(1).await;
+    cluster.start_together(&[2, 3], false).await;
+    drop(cluster.connect().await);
+    assert_eq!(writer.tag("key-49").await, None, "nobody who runs can know of it");
+    cluster.start_one(1).await.unwrap();
+    let reason = tokio::time::timeout(PATIENCE, cluster.servers[&1].fatal()).await.unwrap();
+    assert!(reason.contains("restore-metadata --from-replica"), "{reason}");
+    cluster.stop_all().await;
+}

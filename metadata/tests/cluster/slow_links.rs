@@ -1,0 +1,72 @@
+//! Replicas that their leaders reach slowly, or not at all.
+
+use crate::harness::{Cluster, PATIENCE, Writer, status_of};
+use crate::members::caught_up;
+use futures::StreamExt;
+use std::time::{Duration, Instant};
+use tenfour_metadata::api::{IndexCommand, Precondition};
+use tenfour_types::Headers;
+
+const OBJECTS: u64 = 300;
+const HEADER_BYTES: u64 = 7_000;
+
+async fn write_large_manifest(writer: &Writer, key: String) {
+    let ticket = writer.lease.command();
+    let mut envelope = writer.put(ticket.id(), &key, 1, Precondition::None);
+    let IndexCommand::PutObject { manifest, .. } = &mut envelope.command else { unreachable!() };
+    manifest.headers = Headers(vec![("x-amz-meta-filler".to_owned(), "x".repeat(HEADER_BYTES as usize))]);
+    writer.metadata.commit(writer.group(&key), envelope).await.unwrap().unwrap();
+    ticket.decided();
+}
+
+async fn wait_until_losses_survived(writer: &Writer, losses: usize) {
+    let deadline = Instant::now() + PATIENCE;
+    while status_of(&writer.metadata).await.losses_survived() != Some(losses) {
+        assert!(Instant::now() < deadline, "{:?}", status_of(&writer.metadata).await);
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replica_catches_up_over_a_slow_link_without_being_sent_copies() {
+    let mut cluster = Cluster::start().await;
+    let writer = Writer::new(cluster.connect().await).await;
+    cluster.stop(3).await;
+    drop(cluster.connect().await);
+    // Concurrent commands share log entries, so that single entries take longer than openraft waits.
+    let writes = (0..OBJECTS).map(|number| write_large_manifest(&writer, format!("key-{number}")));
+    futures::stream::iter(writes).buffer_unordered(100).count().await;
+    cluster.throttle(3, 300_000);
+    let before = cluster.bytes_sent_to(3);
+    cluster.start_one(3).await.unwrap();
+    caught_up(&writer.metadata, 3).await;
+    let (sent, backlog) = (cluster.bytes_sent_to(3) - before, OBJECTS * HEADER_BYTES);
+    assert!((backlog..2 * backlog).contains(&sent), "{sent} bytes were sent for a backlog of {backlog}");
+    wait_until_losses_survived(&writer, 1).await;
+    cluster.stop(2).await;
+    drop(cluster.connect().await);
+    writer.write("after", 1).await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn voter_that_makes_no_progress_counts_as_behind() {
+    let mut cluster = Cluster::start().await;
+    let writer = Writer::new(cluster.connect().await).await;
+    wait_until_losses_survived(&writer, 1).await;
+    cluster.cut(3, true);
+    writer.write("key", 1).await;
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        // Clients still reach it, so it is behind and not silent.
+        let status = status_of(&writer.metadata).await;
+        assert_ne!(status.losses_survived(), Some(1), "{status:?}");
+        if status.group(writer.group("key")).is_some_and(|group| status.voters(group) == (2, 1)) {
+            break;
+        }
+        assert!(Instant::now() < deadline, "{status:?}");
+    }
+    cluster.cut(3, false);
+    wait_until_losses_survived(&writer, 1).await;
+    cluster.stop_all().await;
+}
