@@ -18,7 +18,7 @@ type Hunt = (Bug, &'static str, &'static [&'static str]);
 /// What a gateway logs when something has changed what it read. Digests keep that from clients, and neither memory nor links do it here.
 const SUSPECT: &str = "suspect memory or the network";
 
-const HUNTS: [Hunt; 15] = [
+const HUNTS: [Hunt; 16] = [
     (Bug::AckBeforeFsync, "--plain --load-s 1 --faults blackout", &["I2", "I7"]),
     // Nodes go on to further segments before the power fails.
     (
@@ -83,6 +83,12 @@ const HUNTS: [Hunt; 15] = [
     (Bug::OldRights, "--load-s 1.5 --bytes-max 10KiB --clients 1 --faults none", &["I12"]),
     // What a bucket's policy allowed is allowed no longer.
     (Bug::PolicyKept, "--load-s 1.5 --bytes-max 10KiB --clients 1 --faults none", &["I12"]),
+    // The cores of a replica panic, and its heartbeats keep the others from electing a leader.
+    (
+        Bug::DeadCoreIgnored,
+        "--plain --load-s 1 --bytes-max 10KiB --clients 1 --faults raft-panic@2:300+0",
+        &["I7"],
+    ),
 ];
 
 /// Options of `tenfour-sim bugs`.

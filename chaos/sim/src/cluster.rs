@@ -46,6 +46,8 @@ pub enum Role {
 pub struct Size {
     /// Metadata replicas.
     pub metas: usize,
+    /// Whether there is one more, to which groups can move. It is the last machine, so that the others keep their numbers.
+    pub has_spare_meta: bool,
     /// Storage nodes.
     pub nodes: usize,
     /// Gateways.
@@ -83,7 +85,7 @@ impl Cluster {
             std::fs::create_dir(cluster.folder(machine))?;
             cluster.configure(machine)?;
         }
-        cluster.machines_of(Role::Meta).for_each(|machine| cluster.boot(machine));
+        (1..=size.metas).for_each(|machine| cluster.boot(machine));
         let metadata = connect_within(&Self::section()?, START_WITHIN).await?;
         cluster.machines_of(Role::Node).for_each(|machine| cluster.boot(machine));
         let end = Instant::now() + START_WITHIN;
@@ -97,13 +99,37 @@ impl Cluster {
             Ok(_) | Err(ClusterRefusal::GroupsExist) => {}
             Err(refusal) => bail!("the placement groups cannot be laid: {refusal}"),
         }
+        if size.has_spare_meta {
+            cluster.add_spare_meta(&metadata).await?;
+        }
         cluster.machines_of(Role::Gateway).for_each(|machine| cluster.boot(machine));
         Ok((cluster, metadata))
     }
 
+    /// Groups move to it only on command.
+    async fn add_spare_meta(&self, metadata: &Metadata) -> Result<()> {
+        let (machine, end) = (*self.machines().end(), Instant::now() + START_WITHIN);
+        self.boot(machine);
+        if let Err(refusal) = metadata.cluster(ClusterCommand::SpreadGroups { is_on: false }).await? {
+            bail!("failed to turn off the spreading of groups: {refusal}");
+        }
+        while let Err(error) = metadata.add_host(self.number(machine) as u64, address(machine, PORT)).await {
+            if Instant::now() > end {
+                bail!("failed to add the spare metadata replica: {error}");
+            }
+            sleep(LOOK).await;
+        }
+        Ok(())
+    }
+
+    /// How many replicas vote in each metadata group.
+    pub fn voters(&self) -> usize {
+        self.size.metas
+    }
+
     /// All machines.
     pub fn machines(&self) -> std::ops::RangeInclusive<Machine> {
-        1..=self.size.metas + self.size.nodes + self.size.gateways
+        1..=self.size.metas + self.size.nodes + self.size.gateways + usize::from(self.size.has_spare_meta)
     }
 
     /// What a machine is for.
@@ -111,6 +137,7 @@ impl Cluster {
         match machine {
             machine if machine <= self.size.metas => Role::Meta,
             machine if machine <= self.size.metas + self.size.nodes => Role::Node,
+            machine if self.size.has_spare_meta && machine == *self.machines().end() => Role::Meta,
             _ => Role::Gateway,
         }
     }
@@ -171,12 +198,10 @@ impl Cluster {
     }
 
     /// Starts servers again that ended by themselves, for ever; writes down which.
-    pub async fn supervise(&self, ended: &RefCell<Vec<String>>) {
+    pub async fn supervise(&self, ended: &RefCell<Vec<(Machine, i32)>>) {
         loop {
             for (machine, status) in kernel::ended() {
-                ended
-                    .borrow_mut()
-                    .push(format!("{:?} {machine} ended with status {status}", self.role(machine)));
+                ended.borrow_mut().push((machine, status));
                 if self.down.borrow().contains(&machine) {
                     continue;
                 }
@@ -213,8 +238,8 @@ impl Cluster {
     fn configure(&self, machine: Machine) -> Result<()> {
         let number = self.number(machine);
         let (listen, folder) = (address(machine, PORT), self.folder(machine));
-        let peers =
-            self.machines_of(Role::Meta).map(|peer| format!("{peer} = \"{}\"\n", address(peer, PORT)));
+        let peers = self.machines_of(Role::Meta).filter(|peer| *peer <= self.size.metas || *peer == machine);
+        let peers = peers.map(|peer| format!("{} = \"{}\"\n", self.number(peer), address(peer, PORT)));
         let own = match self.role(machine) {
             Role::Meta => format!(
                 "id = {number}\nlisten = \"{listen}\"\nfolder = \"{folder}/data\"\nbootstrap = {}\nnode_out_after_ms = 0\n\

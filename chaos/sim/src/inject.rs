@@ -4,7 +4,8 @@ use crate::cluster::{Cluster, Role};
 use crate::kernel::faults::{self, Trouble};
 use crate::kernel::{self, Machine};
 use crate::plan::{Fault, Kind};
-use anyhow::Result;
+use crate::replicas;
+use anyhow::{Context, Result};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use std::path::Path;
@@ -18,18 +19,24 @@ use tenfour_types::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Plays all faults; returns when the last one is mended.
-pub async fn inject(cluster: &Rc<Cluster>, metadata: &Metadata, planned: &[Fault], beginning: Instant) {
+/// Plays all faults; returns when the last one is mended, with the errors of those that could not be completed.
+pub async fn inject(
+    cluster: &Rc<Cluster>,
+    metadata: &Metadata,
+    planned: &[Fault],
+    beginning: Instant,
+) -> Vec<anyhow::Error> {
     let mut running = JoinSet::new();
     for fault in planned {
         sleep_until(beginning + fault.at).await;
         kernel::note(&fault.to_string());
-        running.spawn_local(play(Rc::clone(cluster), metadata.clone(), *fault));
+        let (played, fault) = (play(Rc::clone(cluster), metadata.clone(), *fault), *fault);
+        running.spawn_local(async move { played.await.context(fault) });
     }
-    running.join_all().await;
+    running.join_all().await.into_iter().filter_map(Result::err).collect()
 }
 
-async fn play(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) {
+async fn play(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> Result<()> {
     let machine = fault.machine;
     match fault.kind {
         Kind::Kill => {
@@ -80,6 +87,14 @@ async fn play(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) {
             operate(&metadata, ClusterCommand::AdmitNodes { nodes: vec![node] }).await;
         }
         Kind::Split => split(&metadata, fault.detail).await,
+        Kind::Move => replicas::move_group(&cluster, &metadata, fault.detail).await?,
+        Kind::Rollback => replicas::roll_back(&cluster, machine, fault.lasts).await?,
+        Kind::RaftPanic => replicas::panic_raft_cores(&cluster, machine).await?,
+        Kind::Throttle => {
+            faults::throttle(machine, 16_000 << (fault.detail % 6));
+            sleep(fault.lasts).await;
+            faults::throttle(machine, 0);
+        }
         Kind::Slow => {
             faults::slow_down(machine, 1_000_000 + fault.detail % 100_000_000);
             sleep(fault.lasts).await;
@@ -117,6 +132,7 @@ async fn play(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) {
         }
     }
     kernel::note(&format!("machine {machine} is mended"));
+    Ok(())
 }
 
 /// Changes what a node stored.

@@ -10,6 +10,7 @@ mod bugs;
 mod cluster;
 mod inject;
 mod plan;
+mod replicas;
 mod run;
 mod world;
 
@@ -25,7 +26,7 @@ use std::time::Instant;
 use tenfour_cli::units::ByteSize;
 use tenfour_sim_kernel as kernel;
 use tenfour_types::TimeScale;
-use tenfour_types::bugs::Bug;
+use tenfour_types::bugs::{ARE_COMPILED_IN, Bug};
 use world::{Outcome, World};
 
 /// The whole cluster in one process, from one seed: the real servers on simulated machines, disks, clocks and links.
@@ -59,7 +60,7 @@ struct Arguments {
     /// Leaves out the bucket that keeps versions.
     #[arg(long)]
     plain: bool,
-    /// What may go wrong: kinds of faults, or `none`; all but `split` when absent. `kill@18:500+200` is one fault for every seed: its machine, when it
+    /// What may go wrong: kinds of faults, or `none`; when absent, all but `split`, `move`, `rollback`, `throttle` and `raft-panic`. `kill@18:500+200` is one fault for every seed: its machine, when it
     /// begins and how long it lasts, in milliseconds.
     #[arg(long, value_name = "LIST", value_parser = faults)]
     faults: Option<(String, Wanted)>,
@@ -123,6 +124,9 @@ pub fn main() -> ExitCode {
 fn play(arguments: &Arguments) -> Result<bool> {
     if !(0.1..=3600.0).contains(&arguments.load_s) {
         bail!("--load-s {}: between 0.1 and 3600", arguments.load_s);
+    }
+    if arguments.wanted().has(Kind::RaftPanic) && !ARE_COMPILED_IN {
+        bail!("the fault raft-panic needs a build with --features planted-bugs");
     }
     let first = arguments.seed.unwrap_or_else(|| rand::random_range(0..1_000_000));
     println!("seed {first}");

@@ -5,6 +5,7 @@
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{Machine, Random};
+use crate::replicas::PANIC_RESTART;
 use clap::ValueEnum;
 use std::collections::BTreeSet;
 use std::fmt;
@@ -58,12 +59,39 @@ pub enum Kind {
     Drain,
     /// An operator splits a metadata group. Only when it is asked for: the faults of known seeds stay what they are.
     Split,
+    /// An operator moves a metadata group. The cluster gets a spare replica for it, as its last machine. Only on request, like those below.
+    Move,
+    /// A metadata replica is restarted from a volume snapshot, which is as old as the fault lasts.
+    Rollback,
+    /// The links of a metadata replica carry only 16 to 512 kB/s.
+    Throttle,
+    /// The Raft cores of a metadata replica panic. Needs a build with planted bugs.
+    RaftPanic,
 }
 
 impl Kind {
     /// All that may come unasked.
     pub fn usual() -> Vec<Self> {
-        Self::value_variants().iter().copied().filter(|kind| *kind != Self::Split).collect()
+        Self::value_variants()
+            .iter()
+            .copied()
+            .filter(|kind| *kind != Self::Split && !kind.is_of_replicas())
+            .collect()
+    }
+
+    /// Whether it hits metadata replicas only.
+    fn is_of_replicas(self) -> bool {
+        matches!(self, Self::Move | Self::Rollback | Self::Throttle | Self::RaftPanic)
+    }
+
+    /// How long after its end the machine still counts as hurt.
+    fn recovery(self) -> Duration {
+        match self {
+            // It has the lost entries again only after an election, if it led.
+            Self::Rollback => 5 * RECOVERS,
+            Self::RaftPanic => PANIC_RESTART + RECOVERS,
+            _ => RECOVERS,
+        }
     }
 
     /// Whether it hits nodes only.
@@ -108,6 +136,13 @@ pub struct Wanted {
     pub kinds: Vec<Kind>,
     /// Faults for every seed, within the budget or not.
     pub faults: Vec<Fault>,
+}
+
+impl Wanted {
+    /// Whether a fault of this kind may happen.
+    pub fn has(&self, kind: Kind) -> bool {
+        self.kinds.contains(&kind) || self.faults.iter().any(|fault| fault.kind == kind)
+    }
 }
 
 impl FromStr for Wanted {
@@ -170,6 +205,7 @@ fn draw(seed: u64, load: Duration, kinds: &[Kind], cluster: &Cluster) -> Vec<Fau
         // Every role is hit as often as the others, although there are more nodes.
         let role = [Role::Meta, Role::Node, Role::Gateway][random.below(3) as usize];
         let role = if kind.is_of_nodes() { Role::Node } else { role };
+        let role = if kind.is_of_replicas() { Role::Meta } else { role };
         let of_role: Vec<Machine> = machines.iter().copied().filter(|of| cluster.role(*of) == role).collect();
         let Some(machine) = pick(&mut random, &of_role) else { continue };
         let lasts = milliseconds(&mut random, 20, 1_500).min(load.saturating_sub(at));
@@ -185,7 +221,13 @@ fn draw(seed: u64, load: Duration, kinds: &[Kind], cluster: &Cluster) -> Vec<Fau
 const RECOVERS: Duration = Duration::from_millis(700);
 
 fn is_within_budget(faults: &[Fault], new: &Fault, role: Role, all: usize, cluster: &Cluster) -> bool {
-    let mut near = faults.iter().filter(|fault| fault.at + fault.lasts + RECOVERS > new.at);
+    // A move hurts nobody, and is meant to coincide with faults that do.
+    if new.kind == Kind::Move {
+        return true;
+    }
+    let is_near =
+        |fault: &&Fault| fault.kind != Kind::Move && fault.at + fault.lasts + fault.kind.recovery() > new.at;
+    let mut near = faults.iter().filter(is_near);
     let hurt: Vec<Machine> =
         near.clone().filter(|fault| cluster.role(fault.machine) == role).map(|fault| fault.machine).collect();
     let losing: BTreeSet<Machine> =
@@ -197,7 +239,7 @@ fn is_within_budget(faults: &[Fault], new: &Fault, role: Role, all: usize, clust
     let most = match role {
         Role::Node => NODES_HURT_MAX,
         // A single replica or gateway may end: then nothing is served until it is back.
-        Role::Meta => (all - 1) / 2,
+        Role::Meta => (cluster.voters() - 1) / 2,
         Role::Gateway => all - 1,
     };
     !hurt.contains(&new.machine) && hurt.len() < most.max(1) && losing.len() <= NODES_LOSING_MAX

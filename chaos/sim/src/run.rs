@@ -26,6 +26,7 @@ use tenfour_chaos::load::workload::{Journal, Worker};
 use tenfour_cli::commands::admin::internal_gateway::internal_gateway;
 use tenfour_client::S3;
 use tenfour_types::TimeScale;
+use tenfour_types::bugs::RAFT_PANIC_FILE;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
@@ -110,7 +111,7 @@ async fn work(seed: u64, wishes: &Wishes) -> Result<Played> {
     let watched = Elections::watch(metadata.clone(), wishes.size.metas, journal.clone(), end);
     let elections = tokio::task::spawn_local(watched);
     let faults = plan(seed, wishes.load, &wishes.faults, &cluster);
-    inject(&cluster, &metadata, &faults, beginning).await;
+    let incomplete = inject(&cluster, &metadata, &faults, beginning).await;
     workers.join_all().await;
     // A change of rights that is still under way is in no history, though gateways may follow it.
     guests.join_all().await;
@@ -127,6 +128,7 @@ async fn work(seed: u64, wishes: &Wishes) -> Result<Played> {
     violations.extend(read_all(&endpoints, &journal, seed).await.1);
     violations.extend(judge());
     violations.extend(elections.await?.violations);
+    violations.extend(incomplete.iter().map(|error| Violation::new("I7", format!("{error:#}"))));
     // What is lost does not come back, and would only be waited for.
     if violations.is_empty() {
         kernel::note("everything was read: every stripe is to be whole");
@@ -139,8 +141,18 @@ async fn work(seed: u64, wishes: &Wishes) -> Result<Played> {
         violations.extend(judge());
     }
     let history = journal.records();
-    let panics = std::mem::take(&mut *PANICS.lock().unwrap_or_else(PoisonError::into_inner));
-    let ended = std::mem::take(&mut *ended.borrow_mut());
+    let mut panics = std::mem::take(&mut *PANICS.lock().unwrap_or_else(PoisonError::into_inner));
+    let mut ended = std::mem::take(&mut *ended.borrow_mut());
+    // Each injected panic explains one exit of its replica.
+    panics.retain(|text| !text.ends_with(RAFT_PANIC_FILE));
+    for fault in faults.iter().filter(|fault| fault.kind == Kind::RaftPanic) {
+        if let Some(at) = ended.iter().position(|exit| *exit == (fault.machine, 1)) {
+            ended.remove(at);
+        }
+    }
+    let ended = ended
+        .into_iter()
+        .map(|(machine, status)| format!("{:?} {machine} ended with status {status}", cluster.role(machine)));
     violations.extend(panics.into_iter().chain(ended).map(|text| Violation::new("I9", text)));
     Ok(Played { history, faults, violations })
 }

@@ -3,6 +3,7 @@
 use crate::Arguments;
 use crate::cluster::Size;
 use crate::kernel;
+use crate::plan::Kind;
 use crate::run::{Played, Wishes, play};
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeMap;
@@ -96,6 +97,7 @@ pub fn live(arguments: &Arguments) -> Result<bool> {
         load: Duration::from_secs_f64(arguments.load_s),
         size: Size {
             metas: arguments.metas.into(),
+            has_spare_meta: arguments.wanted().has(Kind::Move),
             nodes: arguments.nodes.into(),
             gateways: arguments.gateways.into(),
         },

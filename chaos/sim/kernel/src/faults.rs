@@ -36,6 +36,11 @@ pub fn slow_down(machine: Machine, by: u64) {
     enter(|world| world.network.set_slow(machine, by));
 }
 
+/// Limits each link of a machine, bytes per second; 0 lifts the limit.
+pub fn throttle(machine: Machine, rate: u64) {
+    enter(|world| world.network.set_throttled(machine, rate));
+}
+
 /// Some of what a machine sends and gets comes seconds later than the rest, when it may have been sent again; or nothing does any more.
 pub fn outdate(machine: Machine, is_outdated: bool) {
     enter(|world| world.network.set_outdated(machine, is_outdated));

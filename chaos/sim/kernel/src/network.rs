@@ -27,6 +27,10 @@ pub struct Network {
     slow: BTreeMap<Machine, u64>,
     /// Some segments to and from these come seconds later, and hold up their connection.
     outdated: BTreeSet<Machine>,
+    /// Machines whose links carry only so many bytes per second, in each direction.
+    throttled: BTreeMap<Machine, u64>,
+    /// Until when a throttled link is busy with earlier segments, by sender and receiver.
+    busy_until: BTreeMap<(Machine, Machine), u64>,
     ports: u16,
 }
 
@@ -48,6 +52,24 @@ impl Network {
         let slow = self.slow.get(&from).max(self.slow.get(&to)).copied().unwrap_or(0);
         let (first, end) = if random.once_in(LATE_ONCE_IN) { LATE_NS } else { REMOTE_NS };
         slow + random.between(first, end)
+    }
+
+    /// How long a segment of this size waits for a throttled link and occupies it, nanoseconds. All connections between two machines share one queue.
+    pub fn transmit(&mut self, now: u64, (from, to): (Machine, Machine), bytes: usize) -> u64 {
+        let rate = self.throttled.get(&from).or(self.throttled.get(&to));
+        let Some(rate) = rate.copied().filter(|_| from != to) else { return 0 };
+        let busy_until = self.busy_until.entry((from, to)).or_default();
+        *busy_until = now.max(*busy_until) + bytes as u64 * 1_000_000_000 / rate;
+        *busy_until - now
+    }
+
+    /// Limits the links of a machine, bytes per second; 0 lifts the limit.
+    pub fn set_throttled(&mut self, machine: Machine, rate: u64) {
+        if rate > 0 {
+            self.throttled.insert(machine, rate)
+        } else {
+            self.throttled.remove(&machine)
+        };
     }
 
     /// Whether nothing gets from one to the other.

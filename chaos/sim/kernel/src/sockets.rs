@@ -243,7 +243,10 @@ impl World {
         else {
             return;
         };
-        let delay = self.network.delay(&mut self.random, machines);
+        let mut delay = self.network.delay(&mut self.random, machines);
+        if let Segment::Data(data) = &segment {
+            delay += self.network.transmit(self.now, machines, data.len());
+        }
         self.enqueue(to, segment, delay);
         // Nobody is there any more: the sender hears of it.
         if self.descriptors.stream(to).is_none() {

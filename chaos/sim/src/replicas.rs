@@ -1,0 +1,102 @@
+//! Faults of metadata replicas that take several steps: rollbacks, moves of groups, and panics of Raft cores.
+
+use crate::cluster::{Cluster, Role};
+use crate::kernel::{self, Machine, faults};
+use anyhow::{Context, Result};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tenfour_metadata::Metadata;
+use tenfour_metadata::api::ClusterCommand;
+use tenfour_types::bugs::RAFT_PANIC_FILE;
+use tokio::time::{Instant, sleep};
+
+/// A move that takes longer has stalled.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A replica has noticed an injected panic, exited and been restarted within this.
+pub const PANIC_RESTART: Duration = Duration::from_secs(2);
+
+fn data_directory(cluster: &Cluster, machine: Machine) -> PathBuf {
+    Path::new(&cluster.folder(machine)).join("data")
+}
+
+/// Takes a volume snapshot of a running replica, lets it run on for a while, and restarts it from the snapshot.
+pub async fn roll_back(cluster: &Cluster, machine: Machine, after: Duration) -> Result<()> {
+    let data = data_directory(cluster, machine);
+    let snapshot = data.with_extension("snapshot");
+    faults::freeze(machine, true);
+    let copied = copy_durably(&data, &snapshot);
+    faults::freeze(machine, false);
+    copied.context("failed to take the snapshot")?;
+    sleep(after).await;
+    cluster.stop(machine);
+    faults::kill(machine);
+    fs::remove_dir_all(&data)?;
+    fs::rename(&snapshot, &data)?;
+    File::open(cluster.folder(machine))?.sync_all()?;
+    cluster.boot(machine);
+    Ok(())
+}
+
+/// Keeps holes, because the stores preallocate large files.
+fn copy_durably(from: &Path, to: &Path) -> io::Result<()> {
+    let found = fs::metadata(from)?;
+    if found.is_dir() {
+        fs::create_dir(to)?;
+        for entry in fs::read_dir(from)? {
+            let name = entry?.file_name();
+            copy_durably(&from.join(&name), &to.join(&name))?;
+        }
+        return File::open(to)?.sync_all();
+    }
+    let (source, copy) = (File::open(from)?, File::create(to)?);
+    copy.set_len(found.len())?;
+    let zeros = vec![0; 64 << 10];
+    let (mut buffer, mut offset) = (zeros.clone(), 0);
+    while let count @ 1.. = source.read_at(&mut buffer, offset)? {
+        if buffer[..count] != zeros[..count] {
+            copy.write_all_at(&buffer[..count], offset)?;
+        }
+        offset += count as u64;
+    }
+    copy.sync_all()
+}
+
+/// Makes the Raft cores of a replica panic. The replica is expected to exit, and its supervisor to restart it.
+pub async fn panic_raft_cores(cluster: &Cluster, machine: Machine) -> Result<()> {
+    File::create(data_directory(cluster, machine).join(RAFT_PANIC_FILE))?;
+    sleep(PANIC_RESTART).await;
+    Ok(())
+}
+
+/// Moves a group to the replica that does not have it, and waits for the end of the move. Does nothing if another move is under way.
+pub async fn move_group(cluster: &Cluster, metadata: &Metadata, detail: u64) -> Result<()> {
+    let (groups, deadline) = (metadata.index_groups(), Instant::now() + MOVE_TIMEOUT);
+    let group = *groups.get(detail as usize % groups.len().max(1)).context("there are no groups")?;
+    let mut is_requested = false;
+    while Instant::now() < deadline {
+        if let Ok(Some(locations)) = metadata.locations().await {
+            if is_requested && locations.current.is_none() {
+                return Ok(());
+            }
+            if !is_requested && let Some(location) = locations.groups.get(&group) {
+                let replicas = cluster.machines_of(Role::Meta).map(|machine| cluster.number(machine) as u64);
+                let (voters, others): (Vec<u64>, Vec<u64>) =
+                    replicas.partition(|id| location.replicas.contains(id));
+                let from = voters[(detail >> 8) as usize % voters.len()];
+                let to = *others.first().context("every replica has the group")?;
+                let outcome = metadata.cluster(ClusterCommand::MoveGroup { group, from, to }).await;
+                kernel::note(&format!("move of {group} from replica {from} to {to}: {outcome:?}"));
+                if matches!(outcome, Ok(Err(_))) {
+                    return Ok(());
+                }
+                is_requested = true;
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    anyhow::bail!("the move of {group} has not ended after {} s", MOVE_TIMEOUT.as_secs())
+}
