@@ -65,7 +65,9 @@ impl Gateway {
         //    have changed since. A crash here leaves nothing.
         let authorised = self.authorise(who).await?;
         let key = source.data_key().cloned();
-        if let Some(small) = self.packer.room(source.size(), key.as_ref()).await? {
+        if source.is_size_exact()
+            && let Some(small) = self.packer.room(source.size(), key.as_ref()).await?
+        {
             return self.put_small(who, authorised, &to, source, small).await;
         }
         let group = self.metadata().group_of(authorised.bucket.id, to.key());
@@ -78,6 +80,7 @@ impl Gateway {
         for number in 0.. {
             // Who sends nothing holds no memory.
             alongside(&mut writing, &mut written, trace::waited("receive", source.ready())).await??;
+            rest.shrink_to(source.size());
             let Some(geometry) = rest.next_stripe(&shared.memory) else { break };
             // 1. A stripe id from the lease, and memory for one stripe. A crash leaves an id that nobody uses: it is below the
             //    watermark once this lease is fenced.

@@ -150,6 +150,11 @@ pub enum AccessError {
 pub trait Source: Send {
     /// How many there will be.
     fn size(&self) -> u64;
+    /// If not, [`Source::size`] is an upper bound. It shrinks to the real size before the last byte is read, or in [`Source::ready`] if
+    /// there are no bytes.
+    fn is_size_exact(&self) -> bool {
+        true
+    }
     /// Waits until the client has sent more, where that can be told before memory is there for it. Nothing is lost when this is dropped.
     fn ready(&mut self) -> impl Future<Output = Result<(), SourceError>> + Send {
         async { Ok(()) }

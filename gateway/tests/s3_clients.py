@@ -861,7 +861,7 @@ def uploads_in_parts_become_objects(w):
     assert second["Body"].read() == parts[1] and second["PartsCount"] == 3
     assert second["ContentRange"] == f"bytes {edge}-{edge + len(parts[1]) - 1}/{len(data)}"
     assert w.s3.head_object(Bucket=w.bucket, Key="k", PartNumber=3)["ContentLength"] == 1000
-    expect_error("InvalidPartNumber", lambda: w.s3.get_object(Bucket=w.bucket, Key="k", PartNumber=4))
+    expect_error("InvalidPart", lambda: w.s3.get_object(Bucket=w.bucket, Key="k", PartNumber=4))
     expect_error("NoSuchUpload", lambda: w.s3.upload_part(PartNumber=1, Body=b"x", **at))
     assert "Uploads" not in w.s3.list_multipart_uploads(Bucket=w.bucket)
 

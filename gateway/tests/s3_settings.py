@@ -311,17 +311,17 @@ def tags_keep_the_limits_of_s3(w):
     put = lambda pairs: w.s3.put_object_tagging(Bucket=name, Key="k", Tagging=tags(**pairs))
     put(many(10))
     put({"x" * 128: "y" * 256, "ä +-=._:/@1": "日本"})
-    refused = expect_error("BadRequest", lambda: put(many(11)))
+    refused = expect_error("InvalidTag", lambda: put(many(11)))
     assert message(refused) == "Object tags cannot be greater than 10", refused
     for bad in [{"x" * 129: "v"}, {"k": "v" * 257}, {"aws:k": "v"}, {"k": "<"}]:
         assert status(expect_error("InvalidTag", lambda: put(bad))) == 400
     twice = {"TagSet": tags(a="1")["TagSet"] * 2}
     expect_error("InvalidTag", lambda: w.s3.put_object_tagging(Bucket=name, Key="k", Tagging=twice))
     expect_error("InvalidArgument", lambda: w.put("k", b"x", Tagging="a=1&a=2"))
-    expect_error("BadRequest", lambda: w.put("k", b"x", Tagging="&".join(f"{key}=v" for key in many(11))))
+    expect_error("InvalidTag", lambda: w.put("k", b"x", Tagging="&".join(f"{key}=v" for key in many(11))))
     put_bucket = lambda pairs: w.s3.put_bucket_tagging(Bucket=name, Tagging=tags(**pairs))
     put_bucket(many(50))
-    refused = expect_error("BadRequest", lambda: put_bucket(many(51)))
+    refused = expect_error("InvalidTag", lambda: put_bucket(many(51)))
     assert message(refused) == "Bucket tag count cannot be greater than 50", refused
 
 

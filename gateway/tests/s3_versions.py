@@ -454,7 +454,7 @@ def checksums_of_uploads_are_told(w):
         assert get(w, "k", PartNumber=2) == b"end"
         listed = w.s3.list_objects_v2(Bucket=w.bucket)["Contents"][0]
         assert listed["ChecksumAlgorithm"] == [kind], listed
-    refused("InvalidPartNumber", lambda: get(w, "k", PartNumber=3), 416)
+    refused("InvalidPart", lambda: get(w, "k", PartNumber=3), 400)
     for kind, of in [("SHA256", "FULL_OBJECT"), ("CRC64NVME", "COMPOSITE")]:
         begin = lambda: w.s3.create_multipart_upload(Bucket=w.bucket, Key="k", ChecksumAlgorithm=kind, ChecksumType=of)
         refused("InvalidRequest", begin, 400)

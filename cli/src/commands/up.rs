@@ -84,6 +84,9 @@ pub struct UpArguments {
     /// Take the keys that clients send along (SSE-C) over plain HTTP too, where anybody on the way can read them.
     #[arg(long)]
     pub sse_c_without_tls: bool,
+    /// Where the legacy Signature Version 2 is accepted: off, presigned (URLs and forms), or on (headers too, as git-annex and libs3 send it).
+    #[arg(long, value_name = "WHERE", default_value_t = defaults::sigv2(), value_parser = ["off", "presigned", "on"])]
+    pub sigv2: String,
     /// A file with the targets that events of buckets can be sent to, as [[events]]; see docs/operations/events.md.
     #[arg(long, value_name = "FILE")]
     pub events: Option<PathBuf>,
@@ -125,6 +128,7 @@ impl UpArguments {
             lifecycle_day: Period(lifecycle_day(self.lifecycle_day)?),
             encrypt: self.encrypt,
             sse_c_without_tls: self.sse_c_without_tls,
+            sigv2: self.sigv2.clone(),
             events: self.event_targets()?,
             kms: self.kms.as_deref().map(read_services).transpose()?.unwrap_or_default(),
             audit_log: self.audit_log.as_deref().map(std::path::absolute).transpose()?,

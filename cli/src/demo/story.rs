@@ -99,6 +99,7 @@ impl<'a> Story<'a> {
             lifecycle_day: defaults::lifecycle_day(),
             encrypt: false,
             sse_c_without_tls: false,
+            sigv2: defaults::sigv2(),
             events: Vec::new(),
             audit_log: None,
             master_key_file: None,

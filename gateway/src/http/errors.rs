@@ -8,6 +8,10 @@ use std::borrow::Cow;
 
 impl From<Refusal> for S3Error {
     fn from(refusal: Refusal) -> Self {
+        // Over HTTP this is 400 InvalidPart, as Ceph's s3-tests expect; the native protocol keeps its own code.
+        if refusal.code() == "InvalidPartNumber" {
+            return S3Error::with_message(S3ErrorCode::InvalidPart, refusal.message().to_owned());
+        }
         let code = S3ErrorCode::from_bytes(refusal.code().as_bytes()).unwrap_or(S3ErrorCode::InternalError);
         let mut error = S3Error::with_message(code, refusal.message().to_owned());
         if let Some(status) = refusal.status().and_then(|status| StatusCode::from_u16(status).ok()) {
@@ -82,7 +86,7 @@ mod tests {
         check(status(WriteError::Unavailable(String::new())), ("ServiceUnavailable", 503));
         check(status(ReadError::NoSuchKey), ("NoSuchKey", 404));
         check(status(ReadError::Range { size: 1 }), ("InvalidRange", 416));
-        check(status(ReadError::NoSuchPart), ("InvalidPartNumber", 416));
+        check(status(ReadError::NoSuchPart), ("InvalidPart", 400));
         check(status(ClusterRefusal::BucketExists), ("BucketAlreadyExists", 409));
         check(status(ClusterRefusal::BucketOwnedByYou), ("BucketAlreadyOwnedByYou", 409));
         check(status(OpError::BucketNotEmpty), ("BucketNotEmpty", 409));

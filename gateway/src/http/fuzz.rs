@@ -6,6 +6,7 @@
 use super::body::chunk_signer::ChunkSigner;
 use super::body::chunked::{Decoder, FramingError, Step};
 use super::body::expected::{self, Expected, verify_trailer};
+use super::body::form_file::FileScanner;
 use super::query::{Query, percent_decode, percent_encode};
 use super::request::form::Form;
 use super::request::guard::{Admitted, admit};
@@ -87,7 +88,7 @@ pub fn request(bytes: &[u8]) -> bool {
     let domain = || Some("s3.example".to_owned());
     let rules = |sigv2| Rules { region: "us-east-1".into(), sigv2, domain: domain(), is_tls: false };
     let [off, presigned, on] =
-        [SigV2::Off, SigV2::Presigned, SigV2::On].map(|sigv2| admit(&parts, &rules(sigv2)).ok());
+        [SigV2::Off, SigV2::Presigned, SigV2::On].map(|sigv2| admit(&mut parts.clone(), &rules(sigv2)).ok());
     for admitted in [&off, &presigned, &on].into_iter().flatten() {
         check_admitted(&parts, admitted);
     }
@@ -127,9 +128,10 @@ fn check_admitted(parts: &Parts, admitted: &Admitted) {
     let is_in_head = !matches!(admitted.signature, SignatureKind::Form | SignatureKind::Anonymous);
     assert!(count <= usize::from(is_in_head), "{:?}, and another signature", admitted.signature);
     if admitted.signature == SignatureKind::Anonymous {
+        let deletes = parts.method == Method::DELETE || parts.method == Method::POST && has("delete");
         assert!(
-            matches!(parts.method, Method::GET | Method::HEAD) || admitted.payload.is_some(),
-            "strangers send bytes of objects, and nothing that is collected in memory"
+            matches!(parts.method, Method::GET | Method::HEAD) || admitted.payload.is_some() || deletes,
+            "unsigned requests only read, upload and delete"
         );
     }
     let signed_by_form_or_v2 =
@@ -187,12 +189,13 @@ fn read_headers(parts: &Parts) {
     }
 }
 
-/// A browser's form: what is written for the library is the same form, without its file's name.
+/// A browser's form: its file is the same whether the body arrives at once or byte by byte.
 pub fn form(bytes: &[u8]) -> bool {
-    let Some((form, file_name)) = Form::parse(bytes) else { return false };
-    let Some(form) = form.filled(&file_name) else { return false };
-    let written = [&form.head(), form.file].concat();
-    assert_eq!(Form::parse(&written), Some((form, String::new())));
+    let Some(form) = Form::parse(bytes) else { return false };
+    let (mut whole, mut bytewise) = (FileScanner::new(form.boundary), FileScanner::new(form.boundary));
+    let file: Vec<u8> = form.file.chunks(1).flat_map(|byte| bytewise.push(byte)).collect();
+    assert_eq!(whole.push(form.file), file);
+    assert_eq!(whole.size(), bytewise.size());
     true
 }
 
@@ -316,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn forms_are_written_as_they_were_read() {
+    fn files_of_forms_do_not_depend_on_framing() {
         let part = "--x\r\nContent-Disposition: form-data; name=";
         let end = "\r\nContent-Type: a/b\r\n\r\n\r\n--\r\n--x--\r\n";
         let of =

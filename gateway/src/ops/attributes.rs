@@ -266,7 +266,7 @@ pub fn check_tags(tags: &[(String, String)], most: usize) -> Result<(), Refusal>
     if tags.len() > most {
         let what = if most == OBJECT_TAGS_MAX { "Object tags" } else { "Bucket tag count" };
         let text = format!("{what} cannot be greater than {most}");
-        return Err(Refusal::new("BadRequest", text).with_status(400));
+        return Err(Refusal::new("InvalidTag", text).with_status(400));
     }
     for (at, (name, value)) in tags.iter().enumerate() {
         let is_allowed = |letter: char| letter.is_alphanumeric() || " +-=._:/@".contains(letter);
@@ -364,6 +364,6 @@ mod tests {
         assert_eq!(code(TAGGING, "a=%3C"), "InvalidTag");
         assert_eq!(code(TAGGING, &format!("{}=1", "x".repeat(129))), "InvalidTag");
         let many: Vec<String> = (0..11).map(|number| format!("k{number}=v")).collect();
-        assert_eq!(code(TAGGING, &many.join("&")), "BadRequest");
+        assert_eq!(code(TAGGING, &many.join("&")), "InvalidTag");
     }
 }

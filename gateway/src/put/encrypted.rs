@@ -41,7 +41,9 @@ impl Rest {
                 }
                 package.advance(bytes);
                 came += bytes;
-                ends = filled + came < planned && self.ends_early(memory, geometry, begun, source).await?;
+                ends = filled + came < planned
+                    && (self.is_exhausted(source, filled + came)
+                        || self.ends_early(memory, geometry, begun, source).await?);
             }
             filled += came;
             let (is_last, sealed) = (ends || filled == planned, came + SEAL_BYTES);

@@ -26,6 +26,8 @@ const SILENCE_LOOK: Duration = Duration::from_millis(100);
 /// What is still to come.
 pub(super) struct Rest {
     bytes: u64,
+    /// Bytes in earlier stripes.
+    taken: u64,
     is_encrypted: bool,
     /// What the client sends within the memory's patience, by the last stripe.
     soon_bytes: usize,
@@ -35,7 +37,17 @@ pub(super) struct Rest {
 impl Rest {
     /// All of it.
     pub(super) fn of(bytes: u64, is_encrypted: bool) -> Self {
-        Self { bytes, is_encrypted, soon_bytes: STRIPE_DATA_BYTES_MAX, short: 0 }
+        Self { bytes, taken: 0, is_encrypted, soon_bytes: STRIPE_DATA_BYTES_MAX, short: 0 }
+    }
+
+    /// Follows a source whose size was an upper bound.
+    pub(super) fn shrink_to(&mut self, size: u64) {
+        self.bytes = size.saturating_sub(self.taken);
+    }
+
+    /// Whether the source ends after `filled` bytes of the current stripe.
+    pub(super) fn is_exhausted(&self, source: &impl Source, filled: usize) -> bool {
+        self.taken + filled as u64 == source.size()
     }
 
     /// The next stripe; `None` at the end.
@@ -91,7 +103,10 @@ impl Rest {
             }
             filling.advance(bytes);
             filled += bytes;
-            if !filling.is_full() && self.ends_early(memory, geometry, begun, source).await? {
+            if !filling.is_full()
+                && (self.is_exhausted(source, filled)
+                    || self.ends_early(memory, geometry, begun, source).await?)
+            {
                 filling = filling.cut().ok_or_else(|| bug(StripeError::Memory))?;
             }
         }
@@ -102,6 +117,7 @@ impl Rest {
     /// So many bytes of the object came within a while, for one stripe.
     pub(super) fn came(&mut self, bytes: usize, within: Duration, patience: Duration) {
         self.bytes -= bytes as u64;
+        self.taken += bytes as u64;
         self.short += usize::from(bytes < self.object_bytes(STRIPE_DATA_BYTES_MAX));
         let soon = bytes as u128 * patience.as_micros() / within.as_micros().max(1);
         let soon = usize::try_from(soon).unwrap_or(usize::MAX);

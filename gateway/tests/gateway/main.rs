@@ -8,6 +8,7 @@ mod http_acls;
 mod http_admin;
 mod http_audit;
 mod http_cluster;
+mod http_compatibility;
 mod http_connections;
 mod http_console;
 mod http_cors;

@@ -88,6 +88,8 @@ pub struct ClusterOptions {
     pub encrypt: bool,
     /// Whether clients' keys are taken over plain HTTP.
     pub sse_c_without_tls: bool,
+    /// Where SigV2 is accepted: `off`, `presigned` or `on`.
+    pub sigv2: String,
     /// Where events of buckets can be sent.
     pub events: Vec<EventsSection>,
     /// Services that have keys for SSE-KMS.
@@ -336,7 +338,7 @@ impl Layout {
             lifecycle_day: self.options.lifecycle_day,
             encrypt: self.options.encrypt,
             sse_c_without_tls: self.options.sse_c_without_tls,
-            sigv2: defaults::sigv2(),
+            sigv2: self.options.sigv2.clone(),
             tls: self.options.tls.clone(),
             local_identity_providers: false,
             sign_in: Vec::new(),

@@ -1,7 +1,7 @@
-//! The bodies of requests that are not an object's bytes (XML, forms): bounded, paced, and held against what the request
+//! The bodies of requests that are not an object's bytes (XML, JSON): bounded, paced, and held against what the request
 //! says of them, before the library reads them.
 //!
-//! The library holds such a body whole, so it gets it in one piece: it would read a form again from its beginning after every piece, and each piece,
+//! The library holds such a body whole, so it gets it in one piece: each piece,
 //! however short, would keep the buffer that it was received in.
 //!
 //! The library knows one failure of a body, an internal error; so what really was wrong is left in a shared slot, from which

@@ -147,7 +147,7 @@ fn md5(headers: &HeaderMap) -> Result<Option<[u8; 16]>, Refusal> {
 /// The headers that give a checksum, without their prefix.
 fn values(headers: &HeaderMap) -> impl Iterator<Item = (&str, &HeaderValue)> {
     let kinds = headers.iter().filter_map(|(name, value)| Some((name.as_str().strip_prefix(PREFIX)?, value)));
-    kinds.filter(|(kind, _)| !SETTINGS.contains(kind))
+    kinds.filter(|(kind, value)| !SETTINGS.contains(kind) && !value.is_empty())
 }
 
 fn given(headers: &HeaderMap) -> Result<Option<(Kind, Vec<u8>)>, Refusal> {
@@ -162,7 +162,9 @@ fn given(headers: &HeaderMap) -> Result<Option<(Kind, Vec<u8>)>, Refusal> {
         ))
     })?;
     let value = decode(value.as_bytes(), kind.bytes());
-    let value = value.ok_or_else(|| invalid(format!("Value for {PREFIX}{name} header is invalid.")))?;
+    let value = value.ok_or_else(|| {
+        errors::refusal(S3ErrorCode::BadDigest, format!("Value for {PREFIX}{name} header is invalid."))
+    })?;
     Ok(Some((kind, value)))
 }
 
@@ -182,7 +184,7 @@ pub fn print(checksum: &Checksum) -> String {
 }
 
 fn trailer(headers: &HeaderMap) -> Result<Option<Kind>, Refusal> {
-    let Some(value) = headers.get("x-amz-trailer") else { return Ok(None) };
+    let Some(value) = headers.get("x-amz-trailer").filter(|value| !value.is_empty()) else { return Ok(None) };
     let text = value.to_str().unwrap_or_default().trim().to_ascii_lowercase();
     match text.strip_prefix(PREFIX).and_then(Kind::parse) {
         Some(kind) => Ok(Some(kind)),
@@ -191,7 +193,9 @@ fn trailer(headers: &HeaderMap) -> Result<Option<Kind>, Refusal> {
 }
 
 fn named(headers: &HeaderMap) -> Result<Option<Kind>, Refusal> {
-    let Some(value) = headers.get("x-amz-sdk-checksum-algorithm") else { return Ok(None) };
+    let Some(value) = headers.get("x-amz-sdk-checksum-algorithm").filter(|value| !value.is_empty()) else {
+        return Ok(None);
+    };
     match Kind::parse(value.to_str().unwrap_or_default()) {
         Some(kind) => Ok(Some(kind)),
         None => Err(invalid("Value for x-amz-sdk-checksum-algorithm header is invalid.")),

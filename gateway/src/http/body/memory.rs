@@ -1,4 +1,4 @@
-//! Memory for the bodies that the library holds whole: XML and forms. Bounded over all requests, taken when the beginning of a body has
+//! Memory for the bodies that the library holds whole: XML and JSON. Bounded over all requests, taken when the beginning of a body has
 //! come: who sends nothing holds nothing.
 
 use crate::ops::pace::Shortage;

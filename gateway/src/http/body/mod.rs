@@ -5,6 +5,7 @@ pub mod buffered;
 pub mod chunk_signer;
 pub mod chunked;
 pub mod expected;
+pub mod form_file;
 pub mod intake;
 pub mod memory;
 pub mod payload;

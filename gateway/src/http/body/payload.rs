@@ -7,6 +7,7 @@
 use super::chunk_signer::{ChunkSigner, Seed};
 use super::chunked::{Decoder, FramingError, Step};
 use super::expected::{Expected, trailing_transient, verify_trailer};
+use super::form_file::FileScanner;
 use super::intake::Intake;
 use crate::ops::checksum::{Hashers, name};
 use crate::ops::pace::Pace;
@@ -15,6 +16,7 @@ use crate::transfer::{Digested, Source, SourceError, Summary};
 use bytes::Bytes;
 use hyper::body::{Body, Incoming};
 use sha2::{Digest as _, Sha256};
+use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use tenfour_types::{Checksum, ChecksumKind};
@@ -99,6 +101,34 @@ impl RawBody {
     }
 }
 
+/// The body of a browser form, from the first byte of its file on.
+pub struct FormFile {
+    /// What `scanner` has released so far.
+    pub first: Bytes,
+    /// Finds the end of the file.
+    pub scanner: FileScanner,
+    /// The unread rest.
+    pub body: Incoming,
+    /// Of the request's connection.
+    pub intake: Intake,
+}
+
+impl BodySource<Incoming> {
+    /// A file that is larger than `sizes` allows fails as [`SourceError::TooLong`], a smaller one as [`SourceError::Truncated`].
+    pub fn of_form(
+        file: FormFile,
+        sizes: &RangeInclusive<u64>,
+        expected: Expected,
+        kept: &[ChecksumKind],
+    ) -> Self {
+        let FormFile { first, scanner, body, intake } = file;
+        let size = scanner.size_max(body.size_hint().lower()).min(*sizes.end());
+        let ended = body.is_end_stream();
+        let source = Self::new(body, size, None, None, expected, kept);
+        Self { frame: first, scanner: Some(scanner), size_min: *sizes.start(), ended, intake, ..source }
+    }
+}
+
 /// A body as a source.
 pub struct BodySource<B> {
     body: B,
@@ -106,6 +136,9 @@ pub struct BodySource<B> {
     passed: u64,
     frame: Bytes,
     framing: Option<Decoder>,
+    /// For the file of a form. `size` is an upper bound until the scanner finds the end.
+    scanner: Option<FileScanner>,
+    size_min: u64,
     ended: bool,
     intake: Intake,
     pace: Pace,
@@ -138,6 +171,8 @@ where
             passed: 0,
             frame: Bytes::new(),
             framing,
+            scanner: None,
+            size_min: 0,
             ended: false,
             intake: Intake::default(),
             pace: Pace::of_object(),
@@ -175,6 +210,10 @@ where
                 if let Ok(data) = frame.into_data() {
                     self.pace.received(data.len());
                     self.frame = data;
+                    if let Some(scanner) = &mut self.scanner {
+                        self.frame = scanner.push(&self.frame);
+                        self.size = self.size.min(scanner.size().unwrap_or(u64::MAX));
+                    }
                 }
                 Ok(())
             }
@@ -235,6 +274,10 @@ where
         self.size
     }
 
+    fn is_size_exact(&self) -> bool {
+        self.scanner.as_ref().is_none_or(|scanner| scanner.size().is_some())
+    }
+
     async fn ready(&mut self) -> Result<(), SourceError> {
         if self.passed < self.size {
             self.data().await?;
@@ -287,6 +330,12 @@ where
         }
         if self.data().await? > 0 {
             return Err(SourceError::TooLong);
+        }
+        if !self.is_size_exact() {
+            return Err(SourceError::Malformed("the form ends without a closing boundary".into()));
+        }
+        if self.size < self.size_min {
+            return Err(SourceError::Truncated);
         }
         self.verify_hashes(digested)
     }

@@ -2,10 +2,9 @@
 
 pub mod told;
 
-use super::form::FormTags;
 use super::headers::{joined, refuse_unsupported};
 use super::subresource::no_subresource;
-use super::{host, normalize, session};
+use super::{host, normalize};
 use crate::http::errors::{self, s3};
 use crate::http::query::Query;
 use crate::ops::key_uses::KeyUses;
@@ -66,7 +65,7 @@ impl<B: Backend> AccessCheck<B> {
 #[async_trait::async_trait]
 impl<B: Backend> S3Access for AccessCheck<B> {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
-        let requester = requester(context, &self.backend)?;
+        let requester = requester(context);
         self.uses.note(&requester, "s3");
         // The library does not see all that an object keeps.
         let sent = normalize::sent(context.extensions_mut());
@@ -107,23 +106,14 @@ impl<B: Backend> S3Access for AccessCheck<B> {
 }
 
 /// Who sent a request, by the signature that the library has verified, now or before the request was written anew.
-fn requester<B: Backend>(context: &mut S3AccessContext<'_>, backend: &B) -> S3Result<Requester> {
+fn requester(context: &mut S3AccessContext<'_>) -> Requester {
     let signer =
         context.credentials().map(|known| Requester::new(&known.access_key, known.secret_key.expose()));
-    let is_form = context.s3_op().name() == "PostObject";
     let extensions = context.extensions_mut();
     let requester = signer.or_else(|| extensions.get().cloned()).unwrap_or_else(Requester::anonymous);
-    if requester.is_anonymous() && is_form {
-        return Err(s3(errors::refusal(S3ErrorCode::AccessDenied, "Access Denied: the form is not signed.")));
-    }
-    // Other requests have it in a header or in the query, where it was verified.
-    if let Some(FormTags { security_token: Some(token), .. }) = extensions.get() {
-        let session = session::open(token, &requester.access_key, backend).map_err(s3)?;
-        extensions.insert(session);
-    }
     let requester = requester.by(extensions.get()).within(extensions.get::<Arc<Session>>());
     extensions.insert(requester.clone());
-    Ok(requester)
+    requester
 }
 
 /// A bucket's name, checked.

@@ -1,157 +1,157 @@
-//! Browsers' forms, written as the library can read them.
+//! Receives a browser form (`multipart/form-data`) up to the start of its file, which then streams like the body of a PUT.
 //!
-//! It does not know `${filename}`, refuses a part with more than two headers (OkHttp and Apache's client send three), and gives up where much of
-//! a file looks like the beginning of its end. So all that stands before the file is rewritten, and the file comes in one piece.
+//! s3s would hold the whole file in memory, so it gets a [`placeholder`] to route, and the real form travels in the request's extensions.
 
-use super::form_signature::SignatureV2;
-use crate::http::body::expected::refuse_transient;
+use crate::http::body::form_file::FileScanner;
+use crate::http::body::intake::Intake;
+use crate::http::body::payload::FormFile;
 use crate::http::errors::{self, Refusal};
 use crate::http::query::percent_decode;
-use bytes::Bytes;
-use http_body_util::{BodyExt as _, StreamBody};
-use hyper::body::Frame;
-use hyper::header::{HeaderName, HeaderValue};
+use crate::ops::pace::Pace;
+use crate::transfer::SourceError;
+use http_body_util::BodyExt as _;
+use hyper::Request;
+use hyper::body::{Body as _, Incoming};
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
+use hyper::http::request::Parts;
+use parking_lot::Mutex;
 use s3s::{Body, S3ErrorCode};
-use std::convert::Infallible;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tenfour_rdma::UnauthenticatedPeer;
 
-/// What stands before the file's bytes may be so long.
+/// Maximum size of everything before the file.
 pub const FIELDS_BYTES_MAX: usize = 256 << 10;
-/// So long may the line be that separates the parts. The standard has it at 72.
+/// Bytes that are read before the first attempt to parse. Smaller forms arrive whole, so their files can be packed like other small objects.
+const READ_AHEAD_BYTES: usize = 64 << 10;
+const FIELDS_MAX: usize = 100;
+/// The standard allows 72.
 const BOUNDARY_BYTES_MAX: usize = 256;
-/// What stands for the file's name in the fields.
+/// Stands for the file's name in the values of fields.
 const FILE_NAME: &str = "${filename}";
 
-/// What is read beside the library.
-#[derive(Default)]
-pub struct Unread {
-    /// All fields before the file, for their policy.
-    pub fields: Vec<(String, String)>,
-    /// A signature of version 2.
-    pub signature: Option<SignatureV2>,
-    /// Tags, and the token of temporary credentials.
-    pub tags: Option<FormTags>,
+/// The fields before the file, by lower-case name. Of repeated fields the last one counts.
+pub type Fields = BTreeMap<String, String>;
+
+/// A form whose file is still to be read.
+pub struct Upload {
+    /// With `${filename}` replaced.
+    pub fields: Fields,
+    /// The rest of the body.
+    pub file: FormFile,
 }
 
-/// What a form says besides in fields that the library leaves out.
+/// An authenticated [`Upload`] in the extensions of a request.
 #[derive(Clone)]
-pub struct FormTags {
-    /// The XML in the field `tagging`.
-    pub tagging: Option<String>,
-    /// A canned access control list. The library knows this field by its header's name only, which forms do not use.
-    pub acl: Option<String>,
-    /// `x-amz-security-token`.
-    pub security_token: Option<String>,
+pub struct PendingUpload(Arc<Mutex<Option<Upload>>>);
+
+impl PendingUpload {
+    /// Returns the upload on the first call.
+    pub fn take(&self) -> Option<Upload> {
+        self.0.lock().take()
+    }
 }
 
-/// The form in a body, for the library, and what is read beside it.
-pub async fn readable(body: Body) -> Result<(Body, Unread), Refusal> {
-    let text = "The body of your POST request is not well-formed multipart/form-data.";
-    let malformed = || errors::refusal(S3ErrorCode::MalformedPOSTRequest, text);
-    let bytes = body.collect().await.map_err(|_| malformed())?.to_bytes();
-    let begin = &bytes[..bytes.len().min(FIELDS_BYTES_MAX)];
-    let (form, file_name) = Form::parse(begin).ok_or_else(malformed)?;
-    let form = form.filled(&file_name).ok_or_else(malformed)?;
-    form.refuse_checksum()?;
-    let tags = FormTags {
-        tagging: form.only("tagging")?,
-        acl: form.only("acl")?,
-        security_token: form.only("x-amz-security-token")?,
-    };
-    let signature = SignatureV2::of(&form.fields)?;
-    let pieces = [form.head().into(), bytes.slice(begin.len() - form.file.len()..)];
-    let unread = Unread { fields: form.fields, signature, tags: Some(tags) };
-    let frames = pieces.map(|piece: Bytes| Ok::<_, Infallible>(Frame::data(piece)));
-    Ok((Body::http_body_unsync(StreamBody::new(futures::stream::iter(frames))), unread))
+/// The error for a body that is not a form.
+pub fn malformed() -> Refusal {
+    let text =
+        "The body of your POST request is not well-formed multipart/form-data with a field named 'file'.";
+    errors::refusal(S3ErrorCode::MalformedPOSTRequest, text)
 }
 
+/// Reads the fields of a form.
+pub async fn receive(
+    mut body: Incoming,
+    intake: &Intake,
+    peer: &UnauthenticatedPeer,
+) -> Result<Upload, Refusal> {
+    let (mut bytes, mut pace) = (Vec::new(), Pace::of_object());
+    for wanted in [READ_AHEAD_BYTES, FIELDS_BYTES_MAX] {
+        while bytes.len() < wanted && !body.is_end_stream() {
+            let frame = pace.wait(intake.next(body.frame())).await.flatten().ok_or(SourceError::TimedOut)?;
+            let frame = frame.and_then(Result::ok).ok_or(SourceError::Truncated)?;
+            let data = frame.into_data().unwrap_or_default();
+            pace.received(data.len());
+            peer.is_heard();
+            bytes.extend_from_slice(&data);
+        }
+        if body.is_end_stream() {
+            intake.ended();
+        }
+        if let Some(Form { boundary, fields, file }) = Form::parse(&bytes) {
+            let mut scanner = FileScanner::new(boundary);
+            let first = scanner.push(file);
+            return Ok(Upload { fields, file: FormFile { first, scanner, body, intake: intake.clone() } });
+        }
+    }
+    Err(malformed())
+}
+
+/// A request that s3s routes to PostObject, carrying `upload`.
+pub fn placeholder(mut parts: Parts, upload: Upload) -> Request<Body> {
+    const BODY: &str = "--x\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\nk\r\n\
+                        --x\r\nContent-Disposition: form-data; name=\"file\"\r\n\r\n\r\n--x--\r\n";
+    parts.headers.insert(CONTENT_TYPE, HeaderValue::from_static("multipart/form-data; boundary=x"));
+    parts.headers.insert(CONTENT_LENGTH, BODY.len().into());
+    parts.extensions.insert(PendingUpload(Arc::new(Mutex::new(Some(upload)))));
+    Request::from_parts(parts, Body::from(BODY.to_owned()))
+}
+
+/// The parsed start of a form.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Form<'a> {
-    /// Two hyphens, and what separates the parts.
-    boundary: &'a [u8],
-    fields: Vec<(String, String)>,
-    /// The first of its bytes, and what follows them.
+    /// With its two leading hyphens.
+    pub boundary: &'a [u8],
+    /// With `${filename}` replaced.
+    pub fields: Fields,
+    /// The input from the first byte of the file on.
     pub file: &'a [u8],
 }
 
 impl<'a> Form<'a> {
-    /// The form, and its file's name without the folders that some browsers send.
-    pub fn parse(bytes: &'a [u8]) -> Option<(Self, String)> {
-        let (boundary, mut rest) = split(bytes.strip_prefix(b"\r\n").unwrap_or(bytes), b"\r\n")?;
-        // It is looked for at every byte.
-        if boundary.len() > BOUNDARY_BYTES_MAX {
+    /// `None` if the bytes are malformed, or end before the file starts.
+    pub fn parse(bytes: &'a [u8]) -> Option<Self> {
+        let (boundary, mut rest) = split(bytes.trim_ascii_start(), b"\r\n")?;
+        if boundary.len() > BOUNDARY_BYTES_MAX || !boundary.starts_with(b"--") {
             return None;
         }
         let separator = [b"\r\n", boundary, b"\r\n"].concat();
-        let mut fields = Vec::new();
-        loop {
+        let mut fields = Fields::new();
+        for _ in 0..=FIELDS_MAX {
             let (headers, content) = split(rest, b"\r\n\r\n")?;
             let mut headers =
                 std::str::from_utf8(headers).ok()?.lines().filter_map(|line| line.split_once(':'));
             let (_, disposition) =
                 headers.find(|(name, _)| name.eq_ignore_ascii_case("content-disposition"))?;
             let parameters = Parameters::parse(disposition)?;
-            // It is rewritten, and the library knows no escapes.
-            let name = parameters.get("name").filter(|name| !name.contains(['"', '\\']))?;
-            if name.eq_ignore_ascii_case("file") {
-                let form = Self { boundary, fields, file: content };
-                return boundary.starts_with(b"--").then_some((form, parameters.file_name()?));
+            let name = parameters.get("name")?.to_ascii_lowercase();
+            if name == "file" {
+                let fields = with_file_name(fields, &parameters.file_name()?)?;
+                return Some(Self { boundary, fields, file: content });
             }
             let (value, next) = split(content, &separator)?;
-            fields.push((name.to_owned(), std::str::from_utf8(value).ok()?.to_owned()));
+            fields.insert(name, std::str::from_utf8(value).ok()?.to_owned());
             rest = next;
         }
+        None
     }
+}
 
-    /// The form with the file's name in all fields that ask for it.
-    pub fn filled(mut self, file_name: &str) -> Option<Self> {
-        let asked: usize = self.fields.iter().map(|(_, value)| value.matches(FILE_NAME).count()).sum();
-        // A long name, often in the fields, would fill the memory.
-        if asked * file_name.len() > FIELDS_BYTES_MAX {
-            return None;
-        }
-        for (_, value) in &mut self.fields {
-            *value = value.replace(FILE_NAME, file_name);
-            // The library would end the field there.
-            if value.split("\r\n").any(|line| line.as_bytes() == self.boundary) {
-                return None;
-            }
-        }
-        Some(self)
+/// `None` if the result would be too large.
+fn with_file_name(mut fields: Fields, file_name: &str) -> Option<Fields> {
+    let count: usize = fields.values().map(|value| value.matches(FILE_NAME).count()).sum();
+    if count * file_name.len() > FIELDS_BYTES_MAX {
+        return None;
     }
-
-    /// The value of a field that may be there once: of two, another reader might take the other.
-    fn only(&self, sought: &str) -> Result<Option<String>, Refusal> {
-        let mut found = self.fields.iter().filter(|(name, _)| name.eq_ignore_ascii_case(sought));
-        let value = found.next().map(|(_, value)| value.clone());
-        if found.next().is_some() {
-            let text = format!("The form has the field {sought} more than once.");
-            return Err(errors::refusal(S3ErrorCode::InvalidArgument, text));
-        }
-        Ok(value)
+    for value in fields.values_mut() {
+        *value = value.replace(FILE_NAME, file_name);
     }
-
-    /// The library passes on the kinds that objects keep, and no others.
-    fn refuse_checksum(&self) -> Result<(), Refusal> {
-        let header = |(name, value): &(String, String)| {
-            Some((name.parse::<HeaderName>().ok()?, HeaderValue::from_bytes(value.as_bytes()).ok()?))
-        };
-        refuse_transient(&self.fields.iter().filter_map(header).collect())
-    }
-
-    /// What stands before the file's bytes.
-    pub fn head(&self) -> Vec<u8> {
-        let part = |(name, value): (&str, &str)| {
-            let text = format!("\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}");
-            [self.boundary, text.as_bytes()].concat()
-        };
-        let fields = self.fields.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        fields.chain([("file", "")]).map(part).collect::<Vec<_>>().join(&b"\r\n"[..])
-    }
+    Some(fields)
 }
 
 /// What is before and behind the first such bytes.
 fn split<'a>(bytes: &'a [u8], at: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
-    let found = bytes.windows(at.len()).position(|window| window == at)?;
+    let found = memchr::memmem::find(bytes, at)?;
     Some((&bytes[..found], &bytes[found + at.len()..]))
 }
 
@@ -220,26 +220,14 @@ mod tests {
                         --x\r\nContent-Disposition: form-data; name=\"file\"; filename=\"C:\\b\\c d.png\"\r\n\
                         Content-Type: image/png\r\nContent-Length: 4\r\n\r\n\r\n--\r\n--x--\r\n";
 
-    #[tokio::test]
-    async fn all_before_the_file_is_written_anew() {
-        let form = readable(Body::from(FORM.to_owned())).await.unwrap().0.collect().await.unwrap().to_bytes();
-        let expected = "--x\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\na/c d.png\r\n\
-                        --x\r\nContent-Disposition: form-data; name=\"empty\"\r\n\r\n\r\n\
-                        --x\r\nContent-Disposition: form-data; name=\"x-amz-meta-name\"\r\n\r\nc d.png\r\n\
-                        --x\r\nContent-Disposition: form-data; name=\"file\"\r\n\r\n\r\n--\r\n--x--\r\n";
-        assert_eq!(form, expected);
-    }
-
     /// The key of `FORM` when its file is sent so.
-    async fn key(file: &str) -> Option<String> {
+    fn key(file: &str) -> Option<String> {
         let form = FORM.replace("name=\"file\"; filename=\"C:\\b\\c d.png\"", file);
-        let read = readable(Body::from(form)).await.ok()?.0.collect().await.unwrap().to_bytes();
-        let text = String::from_utf8(read.to_vec()).unwrap();
-        Some(text.split("\r\n").nth(3).unwrap().to_owned())
+        Form::parse(form.as_bytes())?.fields.remove("key")
     }
 
-    #[tokio::test]
-    async fn every_client_s_way_to_name_a_file_is_known() {
+    #[test]
+    fn every_client_s_way_to_name_a_file_is_known() {
         for (file, expected) in [
             // .NET, Go, browsers of today and of old.
             ("name=file; filename=x.png; filename*=utf-8''x.png", "a/x.png"),
@@ -252,33 +240,22 @@ mod tests {
             (r#"name="file"; filename="""#, "a/"),
             (r#"name="file""#, "a/"),
         ] {
-            assert_eq!(key(file).await.as_deref(), Some(expected), "{file}");
+            assert_eq!(key(file).as_deref(), Some(expected), "{file}");
         }
         for file in [r#"name="file"; filename="a"#, r#"name="file"; filename="a"b""#, "name=file; filename"] {
-            assert_eq!(key(file).await, None, "{file}");
+            assert_eq!(key(file), None, "{file}");
         }
     }
 
-    #[tokio::test]
-    async fn what_is_no_form_is_refused() {
-        let code = async |form: &str| {
-            let read = readable(Body::from(form.to_owned())).await;
-            read.err().map(|refusal| refusal.code().to_owned())
-        };
-        let file = FORM.find("name=\"file\"").unwrap();
-        for cut in 0..file {
-            assert_eq!(code(&FORM[..cut]).await.as_deref(), Some("MalformedPOSTRequest"), "{cut}");
+    #[test]
+    fn malformed_and_oversized_forms_are_rejected() {
+        assert_eq!(Form::parse(FORM.as_bytes()).unwrap().file, b"\r\n--\r\n--x--\r\n");
+        for cut in 0..FORM.find("name=\"file\"").unwrap() {
+            assert_eq!(Form::parse(&FORM.as_bytes()[..cut]), None, "{cut}");
         }
-        let long = FORM.replace("--x", &"-".repeat(BOUNDARY_BYTES_MAX + 1));
-        assert_eq!(code(&long).await.as_deref(), Some("MalformedPOSTRequest"));
-        let public = FORM.replace("\"empty\"\r\n\r\n", "\"acl\"\r\n\r\npublic-read");
-        assert_eq!(code(&public).await, None);
-        let unkept = FORM.replace("\"empty\"\r\n\r\n", "\"X-Amz-Checksum-SHA512\"\r\n\r\nAAAA");
-        assert_eq!(code(&unkept).await.as_deref(), Some("InvalidRequest"));
-        // A name that fills the memory, and one that ends its field.
-        let long = FORM.replace("c d.png", &"n".repeat(1000)).replace("a/", &FILE_NAME.repeat(1000));
-        assert_eq!(code(&long).await.as_deref(), Some("MalformedPOSTRequest"));
-        let ends = FORM.replace("c d.png", "x").replace("a/", "a\r\n--");
-        assert_eq!(code(&ends).await.as_deref(), Some("MalformedPOSTRequest"));
+        let long_boundary = FORM.replace("--x", &"-".repeat(BOUNDARY_BYTES_MAX + 1));
+        assert_eq!(Form::parse(long_boundary.as_bytes()), None);
+        let long_key = FORM.replace("c d.png", &"n".repeat(1000)).replace("a/", &FILE_NAME.repeat(1000));
+        assert_eq!(Form::parse(long_key.as_bytes()), None);
     }
 }

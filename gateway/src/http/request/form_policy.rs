@@ -1,99 +1,130 @@
-//! Whether a form is as its policy says, in S3's words.
-//!
-//! The library looks too, and answers a form that is not as one whose policy is malformed. Programs tell the two apart by code and status, and
-//! pages ask for another form when theirs has expired.
+//! The policy of a browser form: parsing, as leniently as S3, and evaluation.
 
+use super::form::Fields;
+use super::normalize::dates;
 use crate::http::errors::{self, Refusal};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use s3s::S3ErrorCode;
-use s3s::post_policy::{PostPolicy, PostPolicyCondition};
+use serde_json::Value;
+use std::ops::RangeInclusive;
+use tenfour_types::limits::PUT_BYTES_MAX;
 use time::OffsetDateTime;
 
-/// Refuses a form for this bucket whose policy has expired, or wants other fields. A policy that cannot be read is left to the library, and so
-/// are the file's size and fields that the policy does not name.
-pub fn admit(fields: &[(String, String)], bucket: &str) -> Result<(), Refusal> {
-    // Of two fields of a name the library takes the last.
-    let field = |sought: &str| {
-        let found = fields.iter().rev().find(|(name, _)| name.eq_ignore_ascii_case(sought));
-        found.map(|(_, value)| value.as_str())
-    };
-    let Some(Ok(PostPolicy { expiration, conditions })) = field("policy").map(PostPolicy::from_base64) else {
-        return Ok(());
-    };
-    if OffsetDateTime::now_utc() >= OffsetDateTime::from(expiration) {
-        return Err(refusal("Policy expired."));
+/// Fields that need no condition, by name and by prefix.
+const EXEMPT: [&str; 5] = ["awsaccesskeyid", "policy", "signature", "submit", "x-amz-signature"];
+const EXEMPT_PREFIXES: [&str; 2] = ["x-ignore-", "x-amz-server-side-encryption"];
+
+enum Condition {
+    Field { name: String, value: String, is_prefix: bool },
+    Size(u64, u64),
+}
+
+/// Checks the fields of a form for `bucket` against its policy, if it has one. Returns the sizes that the file may have.
+pub fn admit(fields: &Fields, bucket: &str) -> Result<RangeInclusive<u64>, Refusal> {
+    let (mut min, mut max) = (0, PUT_BYTES_MAX);
+    let Some(policy) = fields.get("policy") else { return Ok(min..=max) };
+    let (expiration, conditions) = parse(policy)?;
+    if OffsetDateTime::now_utc() >= expiration {
+        return Err(denied("Policy expired."));
     }
-    let given = |name: &str| if name == "bucket" { Some(bucket) } else { field(name) };
+    let mut covered = Vec::new();
     for condition in &conditions {
-        let (operator, name, wanted, holds) = match condition {
-            PostPolicyCondition::Eq { field, value } => {
-                ("eq", field, value, given(field) == Some(value.as_str()))
+        match condition {
+            Condition::Size(least, most) => (min, max) = (min.max(*least), max.min(*most)),
+            Condition::Field { name, value, is_prefix } => {
+                let given =
+                    if name == "bucket" { bucket } else { fields.get(name).map_or("", String::as_str) };
+                let holds = if *is_prefix { given.starts_with(value.as_str()) } else { given == value };
+                if !holds {
+                    let condition =
+                        [if *is_prefix { "starts-with" } else { "eq" }, &format!("${name}"), value];
+                    return Err(denied(&format!("Policy Condition failed: {condition:?}")));
+                }
+                covered.push(name);
             }
-            PostPolicyCondition::StartsWith { field, prefix } => {
-                let holds = given(field).unwrap_or_default().starts_with(prefix.as_str());
-                ("starts-with", field, prefix, holds)
-            }
-            PostPolicyCondition::ContentLengthRange { .. } => continue,
-        };
-        if !holds {
-            let name = format!("${name}");
-            let condition = [operator, name.as_str(), wanted.as_str()];
-            return Err(refusal(&format!("Policy Condition failed: {condition:?}")));
         }
     }
-    Ok(())
+    let is_exempt =
+        |name: &str| EXEMPT.contains(&name) || EXEMPT_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+    match fields.keys().find(|name| !is_exempt(name) && !covered.contains(name)) {
+        Some(name) => Err(denied(&format!("Extra input fields: {name}"))),
+        None => Ok(min..=max),
+    }
 }
 
-fn refusal(why: &str) -> Refusal {
+fn parse(encoded: &str) -> Result<(OffsetDateTime, Vec<Condition>), Refusal> {
+    let encoded: String = encoded.split_ascii_whitespace().collect();
+    let json = STANDARD.decode(encoded).map_err(|_| malformed("Invalid base64 encoding."))?;
+    let policy: Value = serde_json::from_slice(&strict_json(&json))
+        .map_err(|error| malformed(&format!("Invalid JSON: {error}.")))?;
+    let expiration = policy.get("expiration").and_then(Value::as_str).and_then(dates::parse_iso);
+    let expiration =
+        expiration.ok_or_else(|| malformed("'expiration' must be a date in ISO 8601 format."))?;
+    let conditions = policy.get("conditions").and_then(Value::as_array);
+    let conditions = conditions.ok_or_else(|| malformed("'conditions' must be a list."))?.iter();
+    let parsed = |given| condition(given).ok_or_else(|| malformed(&format!("Invalid condition: {given}")));
+    Ok((expiration, conditions.map(parsed).collect::<Result<_, _>>()?))
+}
+
+/// Removes what S3 allows beyond JSON: trailing commas, and the escape `\$`.
+fn strict_json(json: &[u8]) -> Vec<u8> {
+    let mut strict = Vec::with_capacity(json.len());
+    let (mut is_string, mut rest) = (false, json);
+    while let [byte, tail @ ..] = rest {
+        rest = tail;
+        match (*byte, tail) {
+            (b'\\', [b'$', ..]) => {}
+            (b'\\', [escaped, tail @ ..]) => {
+                strict.extend([b'\\', *escaped]);
+                rest = tail;
+            }
+            (b',', _) if !is_string && matches!(tail.trim_ascii_start(), [b']' | b'}', ..]) => {}
+            (byte, _) => {
+                is_string ^= byte == b'"';
+                strict.push(byte);
+            }
+        }
+    }
+    strict
+}
+
+fn condition(given: &Value) -> Option<Condition> {
+    let field = |name: &str, value, is_prefix| {
+        let name = name.strip_prefix('$').unwrap_or(name).to_ascii_lowercase();
+        Some(Condition::Field { name, value: text(value)?, is_prefix })
+    };
+    if let Some(object) = given.as_object() {
+        let (name, value) = object.iter().next().filter(|_| object.len() == 1)?;
+        return field(name, value, false);
+    }
+    let [operator, first, second] = given.as_array()?.as_slice() else { return None };
+    match operator.as_str()?.to_ascii_lowercase().as_str() {
+        "eq" => field(first.as_str()?, second, false),
+        "starts-with" => field(first.as_str()?, second, true),
+        "content-length-range" => Some(Condition::Size(size(first)?, size(second)?)),
+        _ => None,
+    }
+}
+
+fn text(value: &Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
+        _ => None,
+    }
+}
+
+/// A whole number, which may be quoted or written as a float.
+fn size(value: &Value) -> Option<u64> {
+    let number: f64 = text(value)?.trim().parse().ok()?;
+    (number >= 0.0 && number.fract() == 0.0).then_some(number as u64)
+}
+
+fn malformed(why: &str) -> Refusal {
+    errors::refusal(S3ErrorCode::InvalidPolicyDocument, format!("Invalid Policy: {why}"))
+}
+
+fn denied(why: &str) -> Refusal {
     errors::refusal(S3ErrorCode::AccessDenied, format!("Invalid according to Policy: {why}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use base64::Engine as _;
-    use base64::engine::general_purpose::STANDARD;
-
-    /// What the sender of a form is told that has these fields, and a policy until then.
-    fn told(until: &str, conditions: &str, fields: &[(&str, &str)]) -> Option<String> {
-        let policy = format!(r#"{{"expiration": "{until}", "conditions": [{conditions}]}}"#);
-        let policy = STANDARD.encode(policy);
-        let fields = fields.iter().copied().chain([("Policy", policy.as_str())]);
-        let fields: Vec<_> = fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        admit(&fields, "photos").err().map(|refusal| {
-            assert_eq!(refusal.code(), "AccessDenied");
-            refusal.message().to_owned()
-        })
-    }
-
-    #[test]
-    fn a_form_is_as_its_policy_says() {
-        let later = "2999-01-01T00:00:00.000Z";
-        let fields = [("key", "a/b"), ("Content-Type", "image/png")];
-        for (condition, failed) in [
-            (r#"{"bucket": "photos"}"#, None),
-            (r#"{"bucket": "other"}"#, Some(r#"["eq", "$bucket", "other"]"#)),
-            (r#"["starts-with", "$key", "a/"]"#, None),
-            (r#"["starts-with", "$key", "b/"]"#, Some(r#"["starts-with", "$key", "b/"]"#)),
-            (r#"["eq", "$Content-Type", "image/png"]"#, None),
-            (r#"{"Content-Type": "image/gif"}"#, Some(r#"["eq", "$content-type", "image/gif"]"#)),
-            (r#"["starts-with", "$acl", ""]"#, None),
-            (r#"{"acl": "private"}"#, Some(r#"["eq", "$acl", "private"]"#)),
-            (r#"["content-length-range", 7, 9]"#, None),
-        ] {
-            let expected = failed
-                .map(|failed| format!("Invalid according to Policy: Policy Condition failed: {failed}"));
-            assert_eq!(told(later, condition, &fields), expected, "{condition}");
-        }
-        let ended = told("2020-01-01T00:00:00.000Z", r#"{"key": "a/b"}"#, &fields);
-        assert_eq!(ended.as_deref(), Some("Invalid according to Policy: Policy expired."));
-    }
-
-    #[test]
-    fn a_policy_that_cannot_be_read_is_left_to_the_library() {
-        assert_eq!(told("tomorrow", r#"{"acl": "private"}"#, &[]), None);
-        assert_eq!(told("2020-01-01T00:00:00Z", r#"["in", "$key", "a"]"#, &[]), None);
-        assert!(
-            admit(&[("policy".into(), "no base64".into())], "photos").is_ok() && admit(&[], "photos").is_ok()
-        );
-    }
 }

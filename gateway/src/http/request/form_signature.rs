@@ -1,117 +1,103 @@
-//! Forms that are signed by version 2: how `generate_presigned_post` of boto3 signs them unless told otherwise.
-//!
-//! The library verifies them too, and compares byte by byte, so that the time it takes tells how much of a guess was right. So a wrong
-//! signature does not get there.
+//! Authentication of browser forms: a SigV4 or SigV2 signature of the policy, or none.
 
+use super::form::Fields;
+use super::normalize::dates;
+use super::signature::{Rules, SigV2};
+use crate::http::body::chunk_signer::hmac_sha256;
 use crate::http::errors::{self, Refusal};
+use crate::ops::requester::Requester;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use s3s::S3ErrorCode;
-use s3s::auth::S3Auth;
+use s3s::auth::{S3Auth, SecretKey};
 use sha1::Sha1;
+use sha2::Sha256;
+use time::{Duration, OffsetDateTime};
 
-/// The fields that make up a signature of version 2.
-const FIELDS: [&str; 3] = ["awsaccesskeyid", "policy", "signature"];
-/// The field that only forms of version 4 have.
-const SIGNATURE_V4: &str = "x-amz-signature";
+/// Maximum age of a SigV4 form, whatever its policy says (the S3 limit).
+const AGE_MAX: Duration = Duration::days(7);
 
-/// Marks a form whose signature of version 2 is right.
-#[derive(Debug, Clone, Copy)]
-pub struct VerifiedV2;
-
-/// A signature of version 2, and what it covers.
-#[derive(Debug, PartialEq, Eq)]
-pub struct SignatureV2 {
-    access_key: String,
-    policy: String,
-    signature: String,
-}
-
-impl SignatureV2 {
-    /// That of a form; `None` when it has another one, or none.
-    pub fn of(fields: &[(String, String)]) -> Result<Option<Self>, Refusal> {
-        let all = |sought: &str| {
-            let found = fields.iter().filter(move |(name, _)| name.eq_ignore_ascii_case(sought));
-            found.map(|(_, value)| value.clone()).collect::<Vec<_>>()
-        };
-        let [access_keys, policies, signatures] = FIELDS.map(all);
-        if signatures.is_empty() || !all(SIGNATURE_V4).is_empty() {
-            return Ok(None);
+/// Returns the signer of a form, or the anonymous requester. Signatures are compared in constant time.
+pub async fn verify(fields: &Fields, users: &impl S3Auth, rules: &Rules) -> Result<Requester, Refusal> {
+    let has_any = |names: &[&str]| names.iter().any(|name| fields.contains_key(*name));
+    let (access_key, secret_key, is_valid) = if has_any(&["x-amz-signature", "x-amz-credential"]) {
+        let signature = hex::decode(required(fields, "x-amz-signature")?.trim()).unwrap_or_default();
+        let policy = required(fields, "policy")?;
+        let (access_key, scope) = credential(fields, rules)?;
+        let secret_key = secret_key(users, access_key).await?;
+        let secret = format!("AWS4{}", secret_key.expose()).into_bytes();
+        let key = scope.iter().fold(secret, |key, part| hmac_sha256(&key, part.as_bytes()).to_vec());
+        let mac = Hmac::<Sha256>::new_from_slice(&key);
+        let is_valid = mac.is_ok_and(|mac| mac.chain_update(policy).verify_slice(&signature).is_ok());
+        (access_key, secret_key, is_valid)
+    } else if has_any(&["signature", "awsaccesskeyid"]) {
+        if rules.sigv2 == SigV2::Off {
+            let text = "SigV2 is disabled (`sigv2 = \"off\"`): sign the form with AWS4-HMAC-SHA256.";
+            return Err(errors::refusal(S3ErrorCode::AccessDenied, text));
         }
-        // Of two, another reader might take the other.
-        match (&access_keys[..], &policies[..], &signatures[..]) {
-            ([access_key], [policy], [signature]) => Ok(Some(Self {
-                access_key: access_key.clone(),
-                policy: policy.clone(),
-                signature: signature.clone(),
-            })),
-            _ => {
-                let text = "A form that is signed by version 2 has the fields AWSAccessKeyId, policy and signature, each of them once.";
-                Err(errors::refusal(S3ErrorCode::InvalidArgument, text))
-            }
-        }
-    }
-
-    /// Whether it is that of its user, compared in constant time.
-    pub async fn verify(&self, users: &impl S3Auth) -> Result<VerifiedV2, Refusal> {
-        let secret_key = users.get_secret_key(&self.access_key).await.map_err(|error| {
-            let text = error.message().unwrap_or_default().to_owned();
-            errors::refusal(error.code().clone(), text)
-        })?;
-        let given = STANDARD.decode(&self.signature).unwrap_or_default();
+        let signature = STANDARD.decode(required(fields, "signature")?.trim()).unwrap_or_default();
+        let (access_key, policy) = (required(fields, "AWSAccessKeyId")?.trim(), required(fields, "policy")?);
+        let secret_key = secret_key(users, access_key).await?;
         let mac = Hmac::<Sha1>::new_from_slice(secret_key.expose().as_bytes());
-        let is_right = mac.is_ok_and(|mac| mac.chain_update(&self.policy).verify_slice(&given).is_ok());
-        is_right.then_some(VerifiedV2).ok_or_else(|| {
-            let text = "The signature is not the one that your secret key gives for the policy of this form.";
-            errors::refusal(S3ErrorCode::SignatureDoesNotMatch, text)
-        })
+        let is_valid = mac.is_ok_and(|mac| mac.chain_update(policy).verify_slice(&signature).is_ok());
+        (access_key, secret_key, is_valid)
+    } else {
+        return Ok(Requester::anonymous());
+    };
+    if !is_valid {
+        let text =
+            "The signature does not match the policy of this form. Check your secret key and signing method.";
+        return Err(errors::refusal(S3ErrorCode::SignatureDoesNotMatch, text));
     }
+    Ok(Requester::new(access_key, secret_key.expose()))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use s3s::auth::SimpleAuth;
+/// The value of a field that the form must have.
+pub fn required<'a>(fields: &'a Fields, name: &str) -> Result<&'a str, Refusal> {
+    fields.get(&name.to_ascii_lowercase()).map(String::as_str).ok_or_else(|| {
+        invalid(format!(
+            "Bucket POST must contain a field named '{name}'. If it is specified, please check the order of the fields."
+        ))
+    })
+}
 
-    fn fields(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
-        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+/// The access key and the scope of a SigV4 form.
+fn credential<'a>(fields: &'a Fields, rules: &Rules) -> Result<(&'a str, [&'a str; 4]), Refusal> {
+    if required(fields, "x-amz-algorithm")?.trim() != "AWS4-HMAC-SHA256" {
+        return Err(invalid("X-Amz-Algorithm only supports \"AWS4-HMAC-SHA256\".".to_owned()));
     }
+    let credential = required(fields, "x-amz-credential")?.trim().trim_end_matches('/');
+    let parts: Vec<&str> = credential.rsplitn(5, '/').collect();
+    let [terminator @ "aws4_request", service @ "s3", region, day, access_key] = parts[..] else {
+        let text = "The x-amz-credential field is malformed; expecting \"<access key>/YYYYMMDD/<region>/s3/aws4_request\".";
+        return Err(invalid(text.to_owned()));
+    };
+    if region != rules.region {
+        let text =
+            format!("The region '{region}' in x-amz-credential is wrong; expecting '{}'.", rules.region);
+        return Err(invalid(text).header(errors::REGION, &rules.region));
+    }
+    let date = dates::parse(required(fields, "x-amz-date")?);
+    let date = date
+        .ok_or_else(|| invalid("The x-amz-date field must be formatted as YYYYMMDDTHHMMSSZ.".to_owned()))?;
+    // The signing key is derived for `day`, so that date has to be recent too.
+    let key_date = dates::parse(&format!("{day}T120000Z"));
+    let is_recent = |date: OffsetDateTime, slack| (OffsetDateTime::now_utc() - date).abs() <= AGE_MAX + slack;
+    if !is_recent(date, Duration::ZERO) || !key_date.is_some_and(|date| is_recent(date, Duration::DAY)) {
+        let text = "The form was signed more than seven days from the server's time.";
+        return Err(errors::refusal(S3ErrorCode::RequestTimeTooSkewed, text));
+    }
+    Ok((access_key, [day, region, service, terminator]))
+}
 
-    /// The code of a refusal, of either step.
-    async fn refused(pairs: &[(&str, &str)]) -> Option<String> {
-        let users = SimpleAuth::from_single("AK", "secret");
-        let signature = match SignatureV2::of(&fields(pairs)) {
-            Ok(signature) => signature.expect("it is signed by version 2"),
-            Err(refusal) => return Some(refusal.code().to_owned()),
-        };
-        signature.verify(&users).await.err().map(|refusal| refusal.code().to_owned())
-    }
+async fn secret_key(users: &impl S3Auth, access_key: &str) -> Result<SecretKey, Refusal> {
+    let secret_key = users.get_secret_key(access_key).await;
+    secret_key.map_err(|error| {
+        errors::refusal(error.code().clone(), error.message().unwrap_or_default().to_owned())
+    })
+}
 
-    #[tokio::test]
-    async fn only_the_right_signature_passes() {
-        // printf e30= | openssl dgst -sha1 -hmac secret -binary | base64
-        let right = "3KeROaoASbxgUSU+Qu1QG4MqvzI=";
-        let form =
-            |key, policy, signature| [("AWSAccessKeyId", key), ("policy", policy), ("Signature", signature)];
-        assert_eq!(refused(&form("AK", "e30=", right)).await, None);
-        for (policy, signature) in
-            [("e30", right), ("e30=", "AAAA"), ("e30=", ""), ("e30=", "no base64"), ("e30=", &right[..24])]
-        {
-            let refused = refused(&form("AK", policy, signature)).await;
-            assert_eq!(refused.as_deref(), Some("SignatureDoesNotMatch"), "{policy} {signature}");
-        }
-        assert!(refused(&form("other", "e30=", right)).await.is_some());
-        let mut twice = form("AK", "e30=", right).to_vec();
-        twice.push(("POLICY", "other"));
-        assert_eq!(refused(&twice).await.as_deref(), Some("InvalidArgument"));
-        assert_eq!(refused(&twice[1..3]).await.as_deref(), Some("InvalidArgument"));
-    }
-
-    #[test]
-    fn other_forms_have_none() {
-        let v4 = fields(&[("x-amz-signature", "s"), ("policy", "p"), ("signature", "s")]);
-        assert_eq!(SignatureV2::of(&v4).unwrap(), None);
-        assert_eq!(SignatureV2::of(&fields(&[("key", "k")])).unwrap(), None);
-    }
+fn invalid(text: String) -> Refusal {
+    errors::refusal(S3ErrorCode::InvalidArgument, text)
 }

@@ -3,15 +3,17 @@
 //! The library verifies signatures, but (in the version that is pinned) does not mind headers that nobody signed, takes
 //! SigV2 everywhere, and holds a whole aws-chunked chunk in memory. So, in front of it: every `x-amz-*` header must be
 //! among the signed ones; there is at most one kind of signature, and it is one that is allowed; the length of the body is
-//! known and bounded. Who signs nothing may read and send objects' bytes at most, so that there is no memory in which
-//! strangers' documents are collected. Nothing here decides who may do what; what the decision may want to know of the request
+//! known and bounded. Unsigned requests may read, upload whole objects and delete objects, at most.
+//! Nothing here decides who may do what; what the decision may want to know of the request
 //! is noted here, as the client sent it.
 
 use super::auth;
 use super::auth::told::Told;
-use super::host;
+use super::form::FIELDS_BYTES_MAX;
+use super::host::names_object;
 use super::normalize::document::XML_BYTES_MAX;
 use super::signature::{Rules, SignatureKind, signature_kind};
+use super::{hoisted, host, normalize, unsupported};
 use crate::http::body::payload::{Framing, Payload};
 use crate::http::errors::{self, Refusal};
 use crate::http::query::Query;
@@ -24,10 +26,10 @@ use tenfour_types::rdma_token::headers::CONTROL_PREFIXES;
 
 /// Most tags in it: the library makes some hundred bytes of an empty one. That list has 160,000.
 pub const XML_TAGS_MAX: usize = 200_000;
-/// Largest browser form (POST policy), bytes: the library holds a form in memory.
-pub const FORM_BYTES_MAX: u64 = 16 << 20;
+/// Maximum size of a browser form: its file, and fields before and after it.
+const FORM_BYTES_MAX: u64 = PUT_BYTES_MAX + 2 * FIELDS_BYTES_MAX as u64;
 /// Headers that must not come twice, since their readers would take different ones.
-const SINGLE_HEADERS: [&str; 15] = [
+const SINGLE_HEADERS: [&str; 16] = [
     "authorization",
     "content-type",
     "date",
@@ -43,6 +45,7 @@ const SINGLE_HEADERS: [&str; 15] = [
     "x-amz-rdma-token",
     "x-amz-security-token",
     "x-amz-trailer",
+    "x-rdma-info",
 ];
 /// Subresources whose PUT has an XML body, or none.
 const NOT_BYTES: [&str; 10] = [
@@ -67,20 +70,32 @@ pub struct Admitted {
     pub payload: Option<Payload>,
 }
 
-/// Admits a request, or says why not.
-pub fn admit(parts: &Parts, rules: &Rules) -> Result<Admitted, Refusal> {
+/// Admits a request, or says why not. Adds the headers that were sent in the query.
+pub fn admit(parts: &mut Parts, rules: &Rules) -> Result<Admitted, Refusal> {
     let query = Query::parse(parts.uri.query())
         .ok_or_else(|| errors::refusal(S3ErrorCode::InvalidURI, "The query of the URI is malformed."))?;
     no_duplicates(&parts.headers)?;
+    no_s3_control(parts)?;
     let signature = signature_kind(parts, &query, rules)?;
+    hoisted::merge(&mut parts.headers, &parts.method, &query, &signature)?;
+    unsupported::check_preconditions(&parts.method, &parts.headers)?;
     if let Some(arrival) = parts.extensions.get::<Arrival>() {
-        arrival.tells(Told::new(parts, &signature, arrival.is_tls, is_control(parts, rules)));
+        // Policies must see the same values as the operation.
+        let canonical = normalize::canonical(&parts.headers).map(|headers| {
+            let mut canonical = parts.clone();
+            canonical.headers = headers;
+            canonical
+        });
+        let seen = canonical.as_ref().unwrap_or(parts);
+        arrival.tells(Told::new(seen, &signature, arrival.is_tls, is_control(parts, rules)));
     }
     let length = content_length(&parts.headers)?;
     let is_bytes = is_bytes(parts, &query, rules);
     let is_anonymous = signature == SignatureKind::Anonymous;
     // A path that cannot be a bucket's is nothing to strangers either.
-    if is_anonymous && !(may_be_anonymous(parts, &query, is_bytes) && bucket_name(parts, rules).is_ok()) {
+    if is_anonymous
+        && !(may_be_anonymous(parts, &query, rules, is_bytes) && bucket_name(parts, rules).is_ok())
+    {
         return Err(errors::refusal(S3ErrorCode::AccessDenied, "Access Denied"));
     }
     if !is_bytes {
@@ -98,13 +113,24 @@ pub fn admit(parts: &Parts, rules: &Rules) -> Result<Admitted, Refusal> {
     Ok(Admitted { signature, payload: Some(payload) })
 }
 
-/// Reads without a body, and PUTs of whole objects.
-fn may_be_anonymous(parts: &Parts, query: &Query, is_bytes: bool) -> bool {
+/// Clients such as Terraform try S3 Control for the tags of a bucket, and fall back to the S3 API on `MethodNotAllowed`.
+fn no_s3_control(parts: &Parts) -> Result<(), Refusal> {
+    if parts.uri.path().starts_with("/v20180820/") && parts.headers.contains_key("x-amz-account-id") {
+        let text = "The S3 Control API is not supported. For the tags of a bucket, use GetBucketTagging and PutBucketTagging.";
+        return Err(errors::refusal(S3ErrorCode::MethodNotAllowed, text));
+    }
+    Ok(())
+}
+
+/// Reads without a body, PUTs of whole objects, and deletes of objects.
+fn may_be_anonymous(parts: &Parts, query: &Query, rules: &Rules, is_bytes: bool) -> bool {
     let has_body = parts.headers.contains_key(header::TRANSFER_ENCODING)
         || parts.headers.get(header::CONTENT_LENGTH).is_some_and(|length| length != "0");
     match parts.method {
         Method::GET | Method::HEAD => !has_body,
         Method::PUT => is_bytes && !query.has("uploadId"),
+        Method::DELETE => !has_body && names_object(parts, rules),
+        Method::POST => query.has("delete") && !names_object(parts, rules),
         _ => false,
     }
 }
@@ -152,15 +178,6 @@ pub fn bucket_name(parts: &Parts, rules: &Rules) -> Result<(), Refusal> {
 pub fn is_control(parts: &Parts, rules: &Rules) -> bool {
     CONTROL_PREFIXES.iter().any(|prefix| parts.uri.path().starts_with(prefix))
         && !host::is_bucket(&parts.headers, rules)
-}
-
-/// Whether the path, with the host, names a key.
-fn names_object(parts: &Parts, rules: &Rules) -> bool {
-    let path = parts.uri.path().trim_start_matches('/');
-    if host::is_bucket(&parts.headers, rules) {
-        return !path.is_empty();
-    }
-    path.split_once('/').is_some_and(|(_, key)| !key.is_empty())
 }
 
 fn content_length(headers: &HeaderMap) -> Result<Option<u64>, Refusal> {
@@ -233,7 +250,7 @@ mod tests {
         let put = |headers: &[(&str, &str)]| {
             let all: Vec<_> =
                 [("authorization", signed.as_str())].into_iter().chain(headers.iter().copied()).collect();
-            admit(&parts("PUT", "/b/k", &all), &rules(SigV2::Off))
+            admit(&mut parts("PUT", "/b/k", &all), &rules(SigV2::Off))
                 .map_err(|refusal| refusal.code().to_owned())
         };
         assert_eq!(put(&[("x-amz-content-sha256", "UNSIGNED-PAYLOAD")]).unwrap_err(), "MissingContentLength");
@@ -257,14 +274,14 @@ mod tests {
         assert_eq!(refused(&post, SigV2::Off), "EntityTooLarge");
         let form = [("content-type", "multipart/form-data; boundary=x")];
         assert_eq!(refused(&parts("POST", "/b", &form), SigV2::Off), "MissingContentLength");
-        let form = [form[0], ("content-length", "20000000")];
+        let form = [form[0], ("content-length", "6000000000")];
         assert_eq!(refused(&parts("POST", "/b", &form), SigV2::Off), "EntityTooLarge");
     }
 
     #[test]
     fn who_signs_nothing_reads_and_sends_objects_at_most() {
         let is_admitted = |method: &str, uri: &str, headers: &[(&str, &str)]| {
-            admit(&parts(method, uri, headers), &rules(SigV2::Off)).is_ok()
+            admit(&mut parts(method, uri, headers), &rules(SigV2::Off)).is_ok()
         };
         assert!(
             is_admitted("GET", "/bucket?list-type=2", &[])
@@ -282,7 +299,7 @@ mod tests {
             ("PUT", "/bucket?policy"),
             ("PUT", "/bucket/k?tagging"),
             ("PUT", "/bucket/k?partNumber=1&uploadId=x"),
-            ("POST", "/bucket?delete"),
+            ("POST", "/bucket/k?uploads"),
             ("DELETE", "/bucket/k"),
         ] {
             assert_eq!(
@@ -301,7 +318,7 @@ mod tests {
                 .into_iter()
                 .chain(headers.iter().copied())
                 .collect();
-            admit(&parts(method, uri, &all), &rules(SigV2::Off)).unwrap().payload.is_some()
+            admit(&mut parts(method, uri, &all), &rules(SigV2::Off)).unwrap().payload.is_some()
         };
         assert!(is_bytes("PUT", "/bucket/key", &[]));
         assert!(is_bytes("PUT", "/bucket/key?partNumber=1&uploadId=x", &[]));

@@ -1,19 +1,14 @@
 //! Headers of requests: which an object keeps, and which ask for what is not there.
 
+pub use super::unsupported::check_headers as refuse_unsupported;
 use crate::http::encoded_words;
-use crate::http::errors::{self, Refusal, not_implemented};
-use crate::http::query::Query;
-use crate::ops::attributes::is_attribute;
-use crate::ops::encryption::asked::is_about;
+use crate::http::errors::{self, Refusal};
 use crate::ops::headers::{USER, check_size, is_kept};
 use hyper::HeaderMap;
-use hyper::header::{HeaderName, HeaderValue};
+use hyper::header::HeaderName;
 use s3s::S3ErrorCode;
 use tenfour_access::acl_request::{AclError, Asked, asks};
 use tenfour_types::Headers;
-
-/// Headers that say whose the buckets are to be. In a query they count in lower case alone, as in S3: older SDKs for Go write them otherwise there.
-const EXPECTED_OWNERS: [&str; 2] = ["x-amz-expected-bucket-owner", "x-amz-source-expected-bucket-owner"];
 
 /// What is kept of a request's headers.
 pub fn kept(headers: &HeaderMap) -> Result<Headers, Refusal> {
@@ -24,19 +19,6 @@ pub fn kept(headers: &HeaderMap) -> Result<Headers, Refusal> {
     }
     check_size(&kept)?;
     Ok(kept)
-}
-
-/// Takes an object's headers, and those that name the owners of buckets, out of the query of a presigned URL, where the SDKs for JavaScript and
-/// Ruby move them. The signature covers them there.
-pub fn take_moved(headers: &mut HeaderMap, query: &Query) -> Result<(), Refusal> {
-    let header = |(name, value): (&str, &str)| {
-        Some((name.parse::<HeaderName>().ok()?, HeaderValue::from_bytes(value.as_bytes()).ok()?))
-    };
-    refuse_unsupported(&query.pairs().filter_map(header).collect())?;
-    let is_moved = |name: &str| name.starts_with(USER) || is_attribute(name) || asks(name) || is_about(name);
-    headers.extend(query.pairs().filter_map(header).filter(|(name, _)| is_moved(name.as_str())));
-    headers.extend(query.pairs().filter(|(name, _)| EXPECTED_OWNERS.contains(name)).filter_map(header));
-    Ok(())
 }
 
 /// What a decision reads of a header: all its values, joined as an object keeps them. One that is not text is there all the same.
@@ -75,18 +57,6 @@ fn without_aws_chunked(encodings: &str) -> String {
     encodings.split(',').map(str::trim).filter(kept).collect::<Vec<_>>().join(",")
 }
 
-/// Refuses what is asked for and not there, rather than leaving it out in silence.
-pub fn refuse_unsupported(headers: &HeaderMap) -> Result<(), Refusal> {
-    for name in headers.keys().map(HeaderName::as_str) {
-        match name {
-            "x-amz-website-redirect-location" => return Err(not_implemented("Website redirection")),
-            "x-amz-write-offset-bytes" => return Err(not_implemented("Appending to objects")),
-            _ => {}
-        }
-    }
-    Ok(())
-}
-
 /// The access control list that a request asks for.
 pub fn asked_acl(headers: &HeaderMap) -> Result<Asked, Refusal> {
     let named = headers.iter().filter(|(name, _)| asks(name.as_str()));
@@ -100,6 +70,9 @@ pub fn asked_acl(headers: &HeaderMap) -> Result<Asked, Refusal> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::http::query::Query;
+    use crate::http::request::hoisted::take_moved;
+    use hyper::header::HeaderValue;
     use tenfour_types::limits::HEADERS_BYTES_MAX;
 
     fn map(headers: &[(&'static str, &str)]) -> HeaderMap {
@@ -151,7 +124,7 @@ mod tests {
             let mut headers = HeaderMap::new();
             take_moved(&mut headers, &Query::parse(Some(query)).unwrap()).unwrap();
             let owner = |name: &str| joined(&headers, name);
-            EXPECTED_OWNERS.map(owner)
+            ["x-amz-expected-bucket-owner", "x-amz-source-expected-bucket-owner"].map(owner)
         };
         let owners = "x-amz-expected-bucket-owner=1&x-amz-source-expected-bucket-owner=2";
         assert_eq!(moved(owners), [Some("1".to_owned()), Some("2".to_owned())]);

@@ -9,6 +9,7 @@ use super::signature::Rules;
 use crate::http::errors::{self, Refusal, s3};
 use crate::http::query::{Query, percent_decode};
 use crate::ops::Backend;
+use crate::ops::requester::Requester;
 use crate::ops::users::Refresher;
 use hyper::http::request::Parts;
 use hyper::http::{Extensions, Uri};
@@ -77,6 +78,15 @@ fn is_at_or_below(domain: &str, host: &str) -> bool {
 /// Whether the bucket is part of the host's name.
 pub fn is_bucket(headers: &HeaderMap, rules: &Rules) -> bool {
     rules.domain.as_ref().is_some_and(|domain| bucket_below(domain, of(headers)).is_some())
+}
+
+/// Whether the path, with the host, names a key.
+pub fn names_object(parts: &Parts, rules: &Rules) -> bool {
+    let path = parts.uri.path().trim_start_matches('/');
+    if is_bucket(&parts.headers, rules) {
+        return !path.is_empty();
+    }
+    path.split_once('/').is_some_and(|(_, key)| !key.is_empty())
 }
 
 /// The bucket that a request is for, by its host or its path, and what follows it in the path, as it was sent.
@@ -252,6 +262,15 @@ impl<B: Backend> S3Host for Buckets<B> {
 impl<B: Backend> S3Route for Buckets<B> {
     fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
         true
+    }
+
+    /// The gateway verifies forms itself, so s3s knows no credentials for them.
+    async fn check_access(&self, request: &mut S3Request<Body>) -> S3Result<()> {
+        let has_signed_form = request.extensions.get::<Requester>().is_some_and(|who| !who.is_anonymous());
+        if request.credentials.is_some() || has_signed_form {
+            return Ok(());
+        }
+        Err(s3(errors::refusal(S3ErrorCode::AccessDenied, "Access Denied")))
     }
 
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {

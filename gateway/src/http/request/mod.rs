@@ -8,6 +8,7 @@ pub mod form_policy;
 pub mod form_signature;
 pub mod guard;
 pub mod headers;
+pub mod hoisted;
 pub mod host;
 pub mod normalize;
 pub mod session;
@@ -15,3 +16,4 @@ pub mod signature;
 pub mod subresource;
 #[cfg(test)]
 mod test_requests;
+pub mod unsupported;

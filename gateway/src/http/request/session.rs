@@ -27,8 +27,8 @@ pub fn admit<B: Backend>(parts: &mut Parts, backend: &B) -> Result<(), Refusal> 
     // Of version 2 the signature covers it as if it were a header: that is where the library looks for it.
     let of_v2 = query.get(TOKEN.as_str()).map(str::to_owned);
     let places = [in_header, query.get(TOKEN_V4).map(str::to_owned), of_v2.clone()];
-    let mut tokens = places.into_iter().flatten();
-    let (token, another) = (tokens.next(), tokens.next());
+    let mut tokens = places.into_iter().flatten().filter(|token| !token.is_empty());
+    let token = tokens.next();
     let access_key = signed_by(parts, &query);
     let Some(token) = token else {
         return match access_key {
@@ -39,7 +39,7 @@ pub fn admit<B: Backend>(parts: &mut Parts, backend: &B) -> Result<(), Refusal> 
             _ => Ok(()),
         };
     };
-    if another.is_some() {
+    if tokens.any(|another| another != token) {
         return Err(refusal(TokenError::Invalid));
     }
     let session = open(&token, &access_key.unwrap_or_default(), backend)?;

@@ -2,6 +2,7 @@
 //!
 //! Nothing is verified here: the library does that. What it would let through is refused here.
 
+use super::normalize::dates;
 use crate::http::errors::{self, Refusal};
 use crate::http::query::Query;
 use hyper::header::HeaderValue;
@@ -10,9 +11,8 @@ use hyper::{HeaderMap, Method, Uri, header};
 use s3s::S3ErrorCode;
 use std::collections::HashSet;
 use time::format_description::BorrowedFormatItem;
-use time::format_description::well_known::Rfc2822;
 use time::macros::format_description;
-use time::{Duration, OffsetDateTime, PrimitiveDateTime, UtcOffset};
+use time::{Duration, OffsetDateTime, UtcOffset};
 
 /// How far a request's clock may be off, seconds (as S3 has it).
 pub const CLOCK_SKEW_MAX_SECONDS: u32 = 15 * 60;
@@ -22,6 +22,13 @@ const BASIC_DATE: &[BorrowedFormatItem<'_>] =
 
 /// Where the SDKs put a request's date.
 const AMZ_DATE: &str = "x-amz-date";
+
+/// The RDMA descriptor of NIXL's Dell engine. It steers a request like an `x-amz-*` header.
+pub const RDMA_INFO: &str = "x-rdma-info";
+/// Maximum validity of a SigV4 presigned URL (the S3 limit).
+const EXPIRES_MAX_SECONDS: i64 = 7 * 24 * 60 * 60;
+/// The region that clients sign for while they do not know the right one.
+const DEFAULT_REGION: &str = "us-east-1";
 
 /// Parameters of presigned URLs.
 const PRESIGNED_V4: [&str; 3] = ["X-Amz-Signature", "X-Amz-Algorithm", "X-Amz-Credential"];
@@ -124,18 +131,14 @@ pub fn signature_kind(parts: &Parts, query: &Query, rules: &Rules) -> Result<Sig
         all_signed(&parts.headers, &[])?;
         return Ok(SignatureKind::Form);
     }
-    let v2_refused = || {
-        errors::refusal(
-            S3ErrorCode::InvalidRequest,
-            "The authorization mechanism you have provided is not supported. Please use AWS4-HMAC-SHA256.",
-        )
-    };
     match authorization {
+        Some("") => Err(errors::refusal(S3ErrorCode::AccessDenied, "The Authorization header is empty.")),
         Some(text) if text.starts_with("AWS ") => {
-            if rules.sigv2 != SigV2::On {
-                return Err(v2_refused());
+            admit_v2(parts, query, rules.sigv2 == SigV2::On, "on")?;
+            if !text.contains(':') {
+                let text = "AWS authorization header is invalid. Expected AwsAccessKeyId:signature";
+                return Err(errors::refusal(S3ErrorCode::InvalidArgument, text));
             }
-            no_name_twice(query)?;
             is_recent(&parts.headers, OffsetDateTime::now_utc())?;
             Ok(SignatureKind::HeaderV2)
         }
@@ -146,17 +149,57 @@ pub fn signature_kind(parts: &Parts, query: &Query, rules: &Rules) -> Result<Sig
                     "The authorization header that you provided is not valid.",
                 )
             })?;
-            right_scope(&header.scope, rules, S3ErrorCode::AuthorizationHeaderMalformed, "header")?;
+            let malformed = S3ErrorCode::AuthorizationHeaderMalformed;
+            right_scope(&header.scope, rules, asks_for_region(parts, query), malformed, "header")?;
             all_signed(&parts.headers, &header.signed_headers)?;
             Ok(SignatureKind::Header(header))
         }
         None if presigned_v4 => presigned(parts, query, rules),
-        None if presigned_v2 && rules.sigv2 == SigV2::Off => Err(v2_refused()),
         None if presigned_v2 => {
-            no_name_twice(query)?;
+            admit_v2(parts, query, rules.sigv2 != SigV2::Off, "presigned")?;
+            if query.get("Expires").is_none_or(|expires| expires.parse::<u64>().is_err()) {
+                let text =
+                    "Query-string authentication requires the Expires parameter, in seconds since the epoch.";
+                return Err(errors::refusal(S3ErrorCode::AccessDenied, text));
+            }
             Ok(SignatureKind::PresignedV2)
         }
         None => Ok(SignatureKind::Anonymous),
+    }
+}
+
+/// `setting` is the value of the option `sigv2` that enables this kind of signature.
+fn admit_v2(parts: &Parts, query: &Query, is_enabled: bool, setting: &str) -> Result<(), Refusal> {
+    if !is_enabled {
+        let text = format!(
+            "The authorization mechanism you have provided is not supported. Please use AWS4-HMAC-SHA256. To accept SigV2, set \
+             `sigv2 = \"{setting}\"` in the gateway's configuration (`tenfour up --sigv2 {setting}`)."
+        );
+        return Err(errors::refusal(S3ErrorCode::InvalidRequest, text));
+    }
+    if parts.headers.contains_key(RDMA_INFO) {
+        let text = format!("SigV2 does not sign the header {RDMA_INFO}. Please use AWS4-HMAC-SHA256.");
+        return Err(errors::refusal(S3ErrorCode::AccessDenied, text));
+    }
+    no_name_twice(query)
+}
+
+/// GetBucketLocation and ListBuckets, by which clients discover the region.
+fn asks_for_region(parts: &Parts, query: &Query) -> bool {
+    let lists_buckets = || parts.uri.path() == "/" && !query.has_any(&["list-type", "delimiter", "marker"]);
+    parts.method == Method::GET && (query.has("location") || lists_buckets())
+}
+
+/// Rejects an `X-Amz-Expires` that is out of range. s3s checks whether the URL has expired.
+fn valid_expiry(query: &Query) -> Result<(), Refusal> {
+    let invalid = |text: &'static str| errors::refusal(S3ErrorCode::AuthorizationQueryParametersError, text);
+    match query.get("X-Amz-Expires").map(str::parse::<i64>) {
+        None | Some(Ok(0..=EXPIRES_MAX_SECONDS)) => Ok(()),
+        Some(Ok(..0)) => Err(errors::refusal(S3ErrorCode::AccessDenied, "Request has expired")),
+        Some(Ok(_)) => {
+            Err(invalid("X-Amz-Expires must be at most a week (604800 seconds).").with_status(403))
+        }
+        Some(Err(_)) => Err(invalid("X-Amz-Expires should be a number.")),
     }
 }
 
@@ -168,7 +211,8 @@ fn presigned(parts: &Parts, query: &Query, rules: &Rules) -> Result<SignatureKin
     let Some((_, scope)) = split_credential(credential) else {
         return Err(errors::refusal(malformed, "Error parsing the X-Amz-Credential parameter."));
     };
-    right_scope(scope, rules, malformed, "query parameters")?;
+    right_scope(scope, rules, asks_for_region(parts, query), malformed, "query parameters")?;
+    valid_expiry(query)?;
     all_signed(&parts.headers, &signed)?;
     Ok(SignatureKind::PresignedV4)
 }
@@ -194,7 +238,7 @@ fn no_name_twice(query: &Query) -> Result<(), Refusal> {
 fn is_recent(headers: &HeaderMap, now: OffsetDateTime) -> Result<(), Refusal> {
     let text = headers.get(AMZ_DATE).or_else(|| headers.get(header::DATE));
     let text = text.and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let Some(date) = signed_date(text) else {
+    let Some(date) = dates::parse(text).filter(|date| date.unix_timestamp() >= 0) else {
         let text = "AWS authentication requires a valid Date or x-amz-date header";
         return Err(errors::refusal(S3ErrorCode::AccessDenied, text));
     };
@@ -210,7 +254,7 @@ pub fn take_date(headers: &mut HeaderMap, signature: &SignatureKind) {
     if !matches!(signature, SignatureKind::Header(_)) || headers.contains_key(AMZ_DATE) {
         return;
     }
-    let date = headers.get(header::DATE).and_then(|value| signed_date(value.to_str().ok()?));
+    let date = headers.get(header::DATE).and_then(|value| dates::parse(value.to_str().ok()?));
     // One at the end of the calendar may be beyond it in UTC.
     let stamp = date.and_then(|date| date.checked_to_offset(UtcOffset::UTC)?.format(BASIC_DATE).ok());
     if let Some(stamp) = stamp.and_then(|stamp| HeaderValue::from_str(&stamp).ok()) {
@@ -218,18 +262,35 @@ pub fn take_date(headers: &mut HeaderMap, signature: &SignatureKind) {
     }
 }
 
-fn signed_date(text: &str) -> Option<OffsetDateTime> {
-    let basic = PrimitiveDateTime::parse(text, BASIC_DATE).map(PrimitiveDateTime::assume_utc);
-    OffsetDateTime::parse(text, &Rfc2822).or(basic).ok()
+/// Rewrites a SigV4 `Authorization` header in the only order and punctuation that s3s parses. The header itself is not signed.
+pub fn tidy_authorization(headers: &mut HeaderMap) {
+    const NAMES: [&str; 3] = ["Credential", "SignedHeaders", "Signature"];
+    let text = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let [Some(credential), Some(signed), Some(signature)] = NAMES.map(|name| field(text, name)) else {
+        return;
+    };
+    let tidy =
+        format!("AWS4-HMAC-SHA256 Credential={credential}, SignedHeaders={signed}, Signature={signature}");
+    if tidy != text
+        && let Ok(tidy) = HeaderValue::try_from(tidy)
+    {
+        headers.insert(header::AUTHORIZATION, tidy);
+    }
 }
 
-fn right_scope(scope: &str, rules: &Rules, code: S3ErrorCode, place: &str) -> Result<(), Refusal> {
+fn right_scope(
+    scope: &str,
+    rules: &Rules,
+    asks_for_region: bool,
+    code: S3ErrorCode,
+    place: &str,
+) -> Result<(), Refusal> {
     if scope.split('/').nth(2) != Some("s3") {
         let text = format!("The authorization {place} is malformed; the service must be 's3'.");
         return Err(errors::refusal(code, text));
     }
     match scope.split('/').nth(1) {
-        Some(region) if region == rules.region => Ok(()),
+        Some(region) if region == rules.region || asks_for_region && region == DEFAULT_REGION => Ok(()),
         region => {
             let region = region.unwrap_or_default();
             let text = format!(
@@ -250,7 +311,8 @@ fn all_signed(headers: &HeaderMap, signed: &[String]) -> Result<(), Refusal> {
     let forgotten = headers
         .keys()
         .map(header::HeaderName::as_str)
-        .find(|name| name.starts_with("x-amz-") && *name != "x-amz-content-sha256" && !is_signed(name));
+        .filter(|name| name.starts_with("x-amz-") || *name == RDMA_INFO)
+        .find(|name| *name != "x-amz-content-sha256" && !is_signed(name));
     if let Some(name) = forgotten {
         let text = format!("There were headers present in the request which were not signed: {name}");
         return Err(errors::refusal(S3ErrorCode::AccessDenied, text));
@@ -265,7 +327,7 @@ fn all_signed(headers: &HeaderMap, signed: &[String]) -> Result<(), Refusal> {
 /// A field of an `Authorization` header of version 4.
 fn field<'a>(authorization: &'a str, name: &str) -> Option<&'a str> {
     let fields = authorization.strip_prefix("AWS4-HMAC-SHA256")?;
-    let field = fields.split(',').map(str::trim).find_map(|field| field.strip_prefix(name));
+    let field = fields.split([',', ' ', '\t']).find_map(|field| field.strip_prefix(name));
     field.and_then(|field| field.strip_prefix('=')).filter(|value| !value.is_empty())
 }
 
@@ -323,19 +385,19 @@ mod tests {
             ("x-amz-content-sha256", SHA),
             ("content-length", "0"),
         ];
-        assert!(admit(&parts("PUT", "/b/k", &base), &rules(SigV2::Presigned)).is_ok());
+        assert!(admit(&mut parts("PUT", "/b/k", &base), &rules(SigV2::Presigned)).is_ok());
         for extra in ["x-amz-acl", "x-amz-copy-source", "x-amz-meta-a"] {
             let headers: Vec<_> = base.iter().copied().chain([(extra, "v")]).collect();
             assert_eq!(refused(&parts("PUT", "/b/k", &headers), SigV2::Presigned), "AccessDenied", "{extra}");
             let uri = "/b/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=AK%2F20261123%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-SignedHeaders=host&X-Amz-Signature=ab";
-            assert!(admit(&parts("PUT", uri, &[("content-length", "1")]), &rules(SigV2::Off)).is_ok());
+            assert!(admit(&mut parts("PUT", uri, &[("content-length", "1")]), &rules(SigV2::Off)).is_ok());
             assert_eq!(
                 refused(&parts("PUT", uri, &[("content-length", "1"), (extra, "v")]), SigV2::Presigned),
                 "AccessDenied"
             );
             assert!(
                 admit(
-                    &parts(
+                    &mut parts(
                         "PUT",
                         &uri.replace("=host", &format!("=host%3B{extra}")),
                         &[("content-length", "1"), (extra, "v")]
@@ -356,7 +418,7 @@ mod tests {
         );
         let elsewhere = authorization("host").replace("us-east-1", "eu-west-1");
         let refusal =
-            admit(&parts("GET", "/b", &[("authorization", &elsewhere)]), &rules(SigV2::On)).unwrap_err();
+            admit(&mut parts("GET", "/b", &[("authorization", &elsewhere)]), &rules(SigV2::On)).unwrap_err();
         assert_eq!(refusal.code(), "AuthorizationHeaderMalformed");
         assert!(refusal.message().contains("expecting 'us-east-1'"));
     }
@@ -387,13 +449,13 @@ mod tests {
         let presigned = parts("GET", "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1", &[]);
         assert_eq!(refused(&presigned, SigV2::Off), "InvalidRequest");
         assert_eq!(
-            admit(&presigned, &rules(SigV2::Presigned)).unwrap().signature,
+            admit(&mut presigned.clone(), &rules(SigV2::Presigned)).unwrap().signature,
             SignatureKind::PresignedV2
         );
         let now = crate::http::response::headers::http_date(crate::ops::now_ms());
         let dated = |date: &str| parts("GET", "/b/k", &[("authorization", "AWS AK:sig"), ("date", date)]);
         assert_eq!(refused(&dated(&now), SigV2::Presigned), "InvalidRequest");
-        assert_eq!(admit(&dated(&now), &rules(SigV2::On)).unwrap().signature, SignatureKind::HeaderV2);
+        assert_eq!(admit(&mut dated(&now), &rules(SigV2::On)).unwrap().signature, SignatureKind::HeaderV2);
         assert_eq!(refused(&dated("Sun, 06 Nov 1994 08:49:37 GMT"), SigV2::On), "RequestTimeTooSkewed");
         assert_eq!(refused(&dated("yesterday"), SigV2::On), "AccessDenied");
         let twice = "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1&uploadId=a&uploadId=b";
@@ -402,7 +464,7 @@ mod tests {
 
     #[test]
     fn dates_of_version_two_are_read() {
-        let day = |text: &str| signed_date(text).map(OffsetDateTime::unix_timestamp);
+        let day = |text: &str| dates::parse(text).map(OffsetDateTime::unix_timestamp);
         for text in ["Sun, 06 Nov 1994 08:49:37 GMT", "Sun, 06 Nov 1994 08:49:37 +0000", "19941106T084937Z"] {
             assert_eq!(day(text), Some(784_111_777), "{text}");
         }
@@ -437,7 +499,7 @@ mod tests {
             let headers: Vec<_> = base.into_iter().chain(more.iter().copied()).collect();
             parts("POST", uri, &headers)
         };
-        let form = admit(&post("Multipart/Form-Data; boundary=x", "/b", &[]), &rules(SigV2::On));
+        let form = admit(&mut post("Multipart/Form-Data; boundary=x", "/b", &[]), &rules(SigV2::On));
         assert_eq!(form.unwrap().signature, SignatureKind::Form);
         for kind in ["multipart/form-datax", "multipart/form-data+xml", "multipart/mixed"] {
             let refused = refused(&post(kind, "/b", &[("authorization", &v4)]), SigV2::On);
@@ -445,7 +507,7 @@ mod tests {
         }
         // An upload in parts says there what its object will be.
         let upload =
-            |kind: &str| admit(&post(kind, "/b/k?uploads", &[("authorization", &v4)]), &rules(SigV2::On));
+            |kind: &str| admit(&mut post(kind, "/b/k?uploads", &[("authorization", &v4)]), &rules(SigV2::On));
         assert!(matches!(
             upload("multipart/related; boundary=x").unwrap().signature,
             SignatureKind::Header(_)

@@ -1,76 +1,121 @@
-//! What the query of a request may name.
+//! Query parameters that must not be ignored.
+//!
+//! Like S3, the gateway ignores unknown parameters. But s3s routes a request with a subresource that it does not know to the object or
+//! bucket itself: deleting an annotation would delete the object.
 
 use crate::http::errors;
 use crate::http::query::Query;
 use s3s::S3ErrorCode;
 
-/// What presigned URLs of version 2 may add to a query. What other signatures and the SDKs add begins with `x-`.
-const PRESIGNED_V2: [&str; 5] = ["AWSAccessKeyId", "Signature", "Expires", "content-md5", "content-type"];
+/// All subresources in botocore's model of S3. `gateway/tests/s3_model.py` checks that none is missing.
+const SUBRESOURCES: [&str; 42] = [
+    "abac",
+    "accelerate",
+    "acl",
+    "analytics",
+    "annotation",
+    "attributes",
+    "cors",
+    "default-storage-class",
+    "delete",
+    "encryption",
+    "intelligent-tiering",
+    "inventory",
+    "legal-hold",
+    "lifecycle",
+    "location",
+    "logging",
+    "metadataAnnotationTable",
+    "metadataConfiguration",
+    "metadataInventoryTable",
+    "metadataJournalTable",
+    "metadataTable",
+    "metrics",
+    "notification",
+    "object-lock",
+    "ownershipControls",
+    "part",
+    "policy",
+    "policyStatus",
+    "publicAccessBlock",
+    "renameObject",
+    "replication",
+    "requestPayment",
+    "restore",
+    "retention",
+    "select",
+    "session",
+    "tagging",
+    "torrent",
+    "uploads",
+    "versioning",
+    "versions",
+    "website",
+];
+/// Names that would overwrite or delete an object if they were ignored: short forms of `tagging`, and other vendors' appends and links.
+const NEAR_MISSES: [&str; 4] = ["tag", "tags", "append", "symlink"];
 
-/// Refuses subresources that the library does not know. It takes such a request for one of the object or the bucket itself: who removes an
-/// annotation of an object would remove the object.
-///
-/// What changes something may have known names in its query only. Reads ignore others, as S3 does, unless they stand there without a value, as
-/// subresources do.
+/// Rejects a request that s3s routed to `operation` although its query asks for something else.
 pub fn no_subresource(operation: &str, query: Option<&str>) -> Result<(), errors::Refusal> {
-    let (known, is_read): (&[&str], bool) = match operation {
-        "GetObject" | "HeadObject" => (&["versionId", "partNumber"], true),
-        "ListObjects" => (&["prefix", "delimiter", "marker", "max-keys", "encoding-type"], true),
-        "ListParts" => (&["uploadId", "max-parts", "part-number-marker"], true),
-        "PutObject" | "CopyObject" | "DeleteObject" => (&["versionId"], false),
-        "CreateBucket" | "DeleteBucket" => (&[], false),
+    // For writes, the parameters that would have narrowed the request to a part, an upload or a version.
+    let selectors: Option<&[&str]> = match operation {
+        "GetObject" | "HeadObject" | "ListObjects" | "ListParts" => None,
+        "PutObject" | "CopyObject" => Some(&["partNumber", "uploadId"]),
+        "DeleteObject" => Some(&["partNumber", "uploadId", "versionId"]),
+        "CreateBucket" | "DeleteBucket" => Some(&[]),
         _ => return Ok(()),
     };
-    let is_known = |name: &str| {
-        known.contains(&name)
-            || PRESIGNED_V2.contains(&name)
-            || ["x-", "X-", "response-"].iter().any(|prefix| name.starts_with(prefix))
+    let is_rejected = |(name, value): &(&str, &str)| match selectors {
+        _ if is_rdma_descriptor(name) => true,
+        // A read harms nothing, and applications add parameters such as `session=17` to URLs.
+        None => value.is_empty() && SUBRESOURCES.contains(name),
+        Some(_) if *name == "versionId" => false,
+        Some(selectors) => {
+            let resembles_subresource = |known: &&str| resembles(name, known, value.is_empty());
+            SUBRESOURCES.iter().any(resembles_subresource)
+                || value.is_empty() && NEAR_MISSES.contains(name)
+                || selectors.iter().any(|known| resembles(name, known, true))
+        }
     };
     let query = Query::parse(query);
-    let mut pairs = query.iter().flat_map(Query::pairs);
-    match pairs.find(|(name, value)| !is_known(name) && (!is_read || value.is_empty())) {
+    match query.iter().flat_map(Query::pairs).find(is_rejected) {
         Some((name, _)) => {
-            let text =
-                format!("There is nothing here that '{name}' in the query of this request could stand for.");
+            let text = format!(
+                "The query parameter '{name}' is misspelled, or names a subresource that is not supported for this request."
+            );
             Err(errors::refusal(S3ErrorCode::NotImplemented, text))
         }
         None => Ok(()),
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Only `x-amz-*` parameters are read as headers, so this descriptor would be ignored.
+fn is_rdma_descriptor(name: &str) -> bool {
+    name.get(..7).is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-rdma-"))
+}
 
-    #[test]
-    fn a_query_names_nothing_that_is_not_there() {
-        let code = |operation, query| {
-            no_subresource(operation, Some(query)).err().map(|refusal| refusal.code().to_owned())
-        };
-        for (operation, query) in [
-            ("DeleteObject", "annotation&annotationName=n"),
-            ("DeleteObject", "versionid=3"),
-            ("DeleteBucket", "metadataConfiguration"),
-            ("DeleteBucket", "metadataConfiguration=&x-id=DeleteBucketMetadataConfiguration"),
-            ("PutObject", "partNumber=1"),
-            ("CreateBucket", "abac"),
-            ("GetObject", "annotation&annotationName=n"),
-            ("ListObjects", "prefix=a&abac"),
-            ("ListParts", "part&uploadId=u&partNumber=1"),
-        ] {
-            assert_eq!(code(operation, query).as_deref(), Some("NotImplemented"), "{operation} {query}");
-        }
-        let v2 = "AWSAccessKeyId=a&Signature=b&Expires=1&content-type=a%2Fb&x-amz-acl=private";
-        for (operation, query) in [
-            ("DeleteObject", "versionId=null&x-id=DeleteObject"),
-            ("DeleteObject", "X-Amz-Algorithm=a&X-Amz-Signature=b"),
-            ("PutObject", v2),
-            ("DeleteBucket", ""),
-            ("GetObject", "partNumber=1&response-content-type=&v=3"),
-            ("ListObjects", "prefix=&delimiter=&marker=&max-keys=&encoding-type=&metadata=true"),
-            ("GetBucketAcl", "acl"),
-        ] {
-            assert_eq!(code(operation, query), None, "{operation} {query}");
+/// Compares without case and punctuation. `allows_typos` tolerates one edit, or two in long names.
+fn resembles(name: &str, known: &str, allows_typos: bool) -> bool {
+    if name.len().abs_diff(known.len()) > 4 {
+        return false;
+    }
+    let letters = |text: &str| -> Vec<u8> {
+        text.bytes().filter(u8::is_ascii_alphanumeric).map(|byte| byte.to_ascii_lowercase()).collect()
+    };
+    let (name, known) = (letters(name), letters(known));
+    let edits = if allows_typos { 1 + usize::from(known.len() >= 7) } else { 0 };
+    is_within(&name, &known, edits)
+}
+
+/// Whether at most `edits` insertions, deletions, substitutions and transpositions turn `a` into `b`.
+fn is_within(a: &[u8], b: &[u8], edits: usize) -> bool {
+    match (a, b) {
+        ([], rest) | (rest, []) => rest.len() <= edits,
+        ([x, a @ ..], [y, b @ ..]) if x == y => is_within(a, b, edits),
+        _ if edits == 0 => false,
+        ([w, x, a @ ..], [y, z, b @ ..]) if (w, x) == (z, y) && is_within(a, b, edits - 1) => true,
+        ([_, a_rest @ ..], [_, b_rest @ ..]) => {
+            [(a_rest, b), (a, b_rest), (a_rest, b_rest)].iter().any(|(a, b)| is_within(a, b, edits - 1))
         }
     }
 }

@@ -24,5 +24,5 @@ pub(super) fn authorization(signed: &str) -> String {
 }
 
 pub(super) fn refused(parts: &Parts, sigv2: SigV2) -> String {
-    admit(parts, &rules(sigv2)).unwrap_err().code().to_owned()
+    admit(&mut parts.clone(), &rules(sigv2)).unwrap_err().code().to_owned()
 }

@@ -1,37 +1,85 @@
-//! What the S3 library's errors lack.
+//! Adds the fields of S3's error responses that s3s leaves out.
 
+use super::xml::repeated;
 use crate::http::errors::REGION;
-use hyper::StatusCode;
-use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE};
+use crate::http::query::{Query, percent_decode};
+use crate::http::request::host;
+use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, HOST, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Uri};
+use quick_xml::escape::minimal_escape;
 use s3s::{Body, HttpResponse};
 
-/// Adds what the library's errors lack: a word on a wrong signature (clients show "Unknown") and on XML that is not as it should be; the region
-/// to sign for, by which clients try again; and the size of the object that has no such range. AWS's CRT, which begins every read with a range,
-/// learns from it that an object is empty.
-pub fn explain(response: &mut HttpResponse) {
-    const UNEXPLAINED: &str = "<Code>SignatureDoesNotMatch</Code></Error>";
-    const WHY: &str = "<Message>The signature is not the one that your secret key gives for this request. Check the secret key, and that nothing \
-                       on the way changes the request.</Message>";
-    const UNREAD: &str = "<Code>MalformedXML</Code></Error>";
-    const NOT_SO: &str = "<Message>The XML is not what this request takes: an element is missing, is there twice, or is not known here.</Message>";
-    let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
-    let (known, more) = match response.status() {
-        status if status.is_client_error() && header(REGION).is_some() => {
-            let region = header(REGION).unwrap_or_default().replace('&', "&amp;").replace('<', "&lt;");
-            ("</Message>", format!("<Region>{region}</Region>"))
-        }
-        StatusCode::BAD_REQUEST => (UNREAD, NOT_SO.to_owned()),
-        StatusCode::FORBIDDEN => (UNEXPLAINED, WHY.to_owned()),
-        StatusCode::RANGE_NOT_SATISFIABLE => {
-            let range = header(CONTENT_RANGE.as_str());
-            let Some(size) = range.and_then(|range| range.strip_prefix("bytes */")) else { return };
-            ("<Code>InvalidRange</Code>", format!("<ActualObjectSize>{size}</ActualObjectSize>"))
-        }
-        _ => return,
-    };
-    let given = response.body().bytes().and_then(|bytes| String::from_utf8(bytes.to_vec()).ok());
-    if let Some(text) = given.filter(|text| text.contains(known)) {
-        response.headers_mut().remove(CONTENT_LENGTH);
-        *response.body_mut() = Body::from(text.replace("</Error>", &format!("{more}</Error>")));
+const END: &str = "</Error>";
+/// Messages for the errors that s3s returns without one. Clients would show "Unknown".
+const MESSAGES: [(&str, &str); 2] = [
+    (
+        "SignatureDoesNotMatch",
+        "The signature is not the one that your secret key gives for this request. Check the secret key, and that nothing on the way \
+         changes the request.",
+    ),
+    (
+        "MalformedXML",
+        "The XML is not what this request takes: an element is missing, is there twice, or is not known here.",
+    ),
+];
+
+/// What an error response repeats of its request.
+pub struct RequestSummary<'a> {
+    id: &'a str,
+    uri: Uri,
+    host: Option<HeaderValue>,
+    domain: Option<&'a str>,
+    is_copy: bool,
+}
+
+impl<'a> RequestSummary<'a> {
+    /// Parses nothing, since most requests succeed.
+    pub fn new(parts: &Parts, id: &'a str, domain: Option<&'a str>) -> Self {
+        let (uri, host) = (parts.uri.clone(), parts.headers.get(HOST).cloned());
+        Self { id, uri, host, domain, is_copy: parts.headers.contains_key("x-amz-copy-source") }
     }
+
+    fn fields(&self, code: &str) -> Vec<(&'static str, Option<String>)> {
+        let headers: HeaderMap = self.host.iter().map(|host| (HOST, host.clone())).collect();
+        // What is missing may be the source of the copy, which the path does not name.
+        let is_ambiguous = self.is_copy && matches!(code, "NoSuchBucket" | "NoSuchKey" | "NoSuchVersion");
+        let (bucket, key) = host::place(&headers, &self.uri, self.domain).filter(|_| !is_ambiguous).unzip();
+        let query = Query::parse(self.uri.query()).unwrap_or_default();
+        vec![
+            ("BucketName", bucket.map(|bucket| bucket.to_string())),
+            ("Key", key.filter(|key| !key.is_empty()).and_then(|key| percent_decode(key, false))),
+            ("VersionId", query.get("versionId").map(str::to_owned)),
+            ("UploadId", query.get("uploadId").map(str::to_owned)),
+            ("Resource", Some(self.uri.path().to_owned())),
+            ("RequestId", Some(self.id.to_owned())),
+            ("HostId", Some(self.id.to_owned())),
+        ]
+    }
+}
+
+/// Completes the body of an S3 error.
+pub fn explain(response: &mut HttpResponse, request: &RequestSummary<'_>) {
+    if !response.status().is_client_error() && !response.status().is_server_error() {
+        return;
+    }
+    let body = response.body().bytes().unwrap_or_default();
+    let Some(start) = std::str::from_utf8(&body).ok().and_then(|text| text.strip_suffix(END)) else { return };
+    let code =
+        start.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<')).map_or("", |(code, _)| code);
+    let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
+    let message = MESSAGES.iter().find(|(known, _)| *known == code && !start.contains("<Message>"));
+    // Clients sign again for `Region`. AWS's CRT starts every read with a range, and learns from `ActualObjectSize` that an object is empty.
+    let size = header(CONTENT_RANGE.as_str()).and_then(|range| range.strip_prefix("bytes */"));
+    let own =
+        [("Message", message.map(|(_, text)| *text)), ("Region", header(REGION)), ("ActualObjectSize", size)];
+    let own = own.into_iter().map(|(name, value)| (name, value.map(str::to_owned)));
+    let mut text = start.to_owned();
+    for (name, value) in own.chain(request.fields(code)) {
+        if let Some(value) = value.as_deref().and_then(repeated) {
+            text.push_str(&format!("<{name}>{}</{name}>", minimal_escape(value)));
+        }
+    }
+    response.headers_mut().remove(CONTENT_LENGTH);
+    *response.body_mut() = Body::from(text + END);
 }

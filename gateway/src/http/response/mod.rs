@@ -6,14 +6,15 @@ pub mod headers;
 pub mod posted;
 pub mod xml;
 
+pub use explain::RequestSummary;
 use headers::Partial;
 use hyper::StatusCode;
 use s3s::{Body, HttpResponse};
 
 /// Makes an answer of the library one of S3.
-pub fn complete(response: &mut HttpResponse) {
+pub fn complete(response: &mut HttpResponse, request: &RequestSummary<'_>) {
     posted::tell(response);
-    explain::explain(response);
+    explain::explain(response, request);
     xml::answer(response);
     xml::declare_once(response);
     if response.status() == StatusCode::NOT_MODIFIED {

@@ -1,49 +1,68 @@
-//! What the sender of a form is told of its object: where it is, and its ETag.
+//! The response to a browser form, as its `success_action_*` fields ask for it.
 
 use super::xml::DECLARATION;
 use crate::http::query::percent_encode;
-use hyper::header::{CONTENT_LENGTH, ETAG, HeaderValue, LOCATION};
-use hyper::{HeaderMap, StatusCode};
+use hyper::StatusCode;
+use hyper::header::{CONTENT_TYPE, ETAG, HeaderValue, LOCATION};
 use s3s::dto::PostResponse;
 use s3s::xml::{Serialize as _, Serializer};
 use s3s::{Body, HttpResponse};
 
-/// An object that a form brought.
+/// An object that a form stored.
 #[derive(Debug, Clone)]
 pub struct Posted {
-    /// Its URL.
-    location: String,
-    bucket: String,
-    key: String,
+    /// The URL that the form was sent to.
+    pub url: String,
+    /// The object's bucket.
+    pub bucket: String,
+    /// The object's key.
+    pub key: String,
     /// With its quotes.
-    etag: String,
+    pub etag: String,
+    /// `success_action_redirect`.
+    pub redirect: Option<String>,
+    /// `success_action_status`.
+    pub status: Option<String>,
 }
 
 impl Posted {
-    /// `to` is the URL that the form was sent to.
-    pub fn new(to: &str, bucket: &str, key: &str, etag: impl std::fmt::Display) -> Self {
-        let location = format!("{}/{}", to.trim_end_matches('/'), percent_encode(key));
-        Self { location, bucket: bucket.to_owned(), key: key.to_owned(), etag: format!("\"{etag}\"") }
-    }
-
-    /// Headers of the answer. One that sends the browser elsewhere says so by `Location` itself.
-    pub fn headers(&self, is_redirected: bool) -> HeaderMap {
-        let location = (!is_redirected).then_some((LOCATION, &self.location));
-        let all = location.into_iter().chain([(ETAG, &self.etag)]);
-        all.filter_map(|(name, value)| Some((name, HeaderValue::from_str(value).ok()?))).collect()
+    /// As in S3, a redirect that is not a URL is ignored.
+    fn redirect(&self) -> Option<HeaderValue> {
+        let url = self.redirect.as_deref()?.trim();
+        let (scheme, _) = url.split_once(':')?;
+        if scheme.is_empty()
+            || !scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte))
+        {
+            return None;
+        }
+        let (url, fragment) = url.split_at(url.find('#').unwrap_or(url.len()));
+        let pairs = [("bucket", &self.bucket), ("key", &self.key), ("etag", &self.etag)];
+        let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish();
+        let separator = if url.contains('?') { '&' } else { '?' };
+        HeaderValue::from_bytes(format!("{url}{separator}{query}{fragment}").as_bytes()).ok()
     }
 }
 
-/// Writes the body that a form asks for by `success_action_status=201`: the library's has no whole URL, and an ETag without quotes.
+/// Sets the status, location and body of a response that carries [`Posted`].
 pub fn tell(response: &mut HttpResponse) {
     let Some(posted) = response.extensions_mut().remove::<Posted>() else { return };
-    if response.status() != StatusCode::CREATED {
-        return;
-    }
-    let Posted { location, bucket, key, etag } = &posted;
+    let Posted { url, bucket, key, etag, status, .. } = &posted;
+    let location = &format!("{}/{}", url.trim_end_matches('/'), percent_encode(key));
+    let redirect = posted.redirect();
+    *response.status_mut() = match status.as_deref().map(str::trim) {
+        _ if redirect.is_some() => StatusCode::SEE_OTHER,
+        Some("200") => StatusCode::OK,
+        Some("201") => StatusCode::CREATED,
+        _ => StatusCode::NO_CONTENT,
+    };
+    let headers = response.headers_mut();
+    headers.extend(redirect.or_else(|| HeaderValue::from_str(location).ok()).map(|value| (LOCATION, value)));
+    headers.extend(HeaderValue::from_str(etag).ok().map(|value| (ETAG, value)));
     let mut xml = DECLARATION.to_vec();
-    if (PostResponse { location, bucket, key, etag }).serialize(&mut Serializer::new(&mut xml)).is_ok() {
-        response.headers_mut().remove(CONTENT_LENGTH);
+    if response.status() == StatusCode::CREATED
+        && (PostResponse { location, bucket, key, etag }).serialize(&mut Serializer::new(&mut xml)).is_ok()
+    {
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
         *response.body_mut() = Body::from(xml);
     }
 }

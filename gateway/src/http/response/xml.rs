@@ -72,10 +72,22 @@ pub fn answer(response: &mut HttpResponse) {
     if let Some(VersionOrder(are_markers)) = response.extensions().get() {
         written = in_order(written, are_markers);
     }
+    if let Some(Insertion { before, xml }) = response.extensions().get() {
+        written = String::from_utf8_lossy(&written).replacen(before, &format!("{xml}{before}"), 1).into();
+    }
     if written != given {
         response.headers_mut().remove(CONTENT_LENGTH);
         *response.body_mut() = Body::from(written);
     }
+}
+
+/// An element that s3s does not know, to be added to a response.
+#[derive(Clone)]
+pub struct Insertion {
+    /// The tag that follows it.
+    pub before: &'static str,
+    /// The element.
+    pub xml: String,
 }
 
 /// Marks an answer whose ETag stands without quotes, as that of `GetObjectAttributes` does in S3.

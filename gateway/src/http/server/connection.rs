@@ -9,6 +9,7 @@ use super::entrance::{ACCEPT_PAUSE, Entrance, ServeError};
 use super::handler::Handler;
 use super::seen::Peer;
 use super::socket::{Socket, encryption, linger};
+use super::spelling;
 use super::tls::secured;
 use crate::http::HttpConfig;
 use crate::ops::Backend;
@@ -194,11 +195,13 @@ async fn serve<B: Backend>(
 ) {
     let (own_permit, client) = (permit.clone(), peer.clone());
     let peer = peer.address;
+    let spelling = spelling::extensions().await;
     let service = service_fn(move |request: Request<Incoming>| {
         let (handler, intake, busy) = (handler.clone(), own_permit.intake(), own_permit.begin());
         let peer = client.clone();
         Box::pin(async move {
-            let (response, watch) = handler.answer(request, &peer, intake).await?;
+            let (mut response, watch) = handler.answer(request, &peer, intake).await?;
+            *response.extensions_mut() = spelling.clone();
             Ok::<_, HttpError>(response.map(|body| busy.until_sent(body, watch)))
         })
     });

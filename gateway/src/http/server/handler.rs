@@ -18,15 +18,14 @@ use crate::http::body::payload::RawBody;
 use crate::http::console::{self, Console};
 use crate::http::cors::Cors;
 use crate::http::errors::{self, Refusal, s3};
-use crate::http::query::Query;
 use crate::http::request::credentials::Users;
-use crate::http::request::guard::{self, Admitted, FORM_BYTES_MAX, XML_TAGS_MAX};
+use crate::http::request::guard::{self, Admitted, XML_TAGS_MAX};
 use crate::http::request::host::{self, DomainError, Misaddressed};
 use crate::http::request::normalize::{self, Normalized, document};
-use crate::http::request::signature::{self, HeaderV4, Rules, SigV2, SignatureKind};
-use crate::http::request::{form, form_policy, headers, session};
+use crate::http::request::signature::{self, HeaderV4, Rules, SignatureKind};
+use crate::http::request::{form, form_signature, session};
 use crate::http::response::headers::TRANSPORT;
-use crate::http::response::{self, early};
+use crate::http::response::{self, RequestSummary, early};
 use crate::http::service::Operations;
 use crate::http::service::rdma_control::{AnyName, Control};
 use crate::ops::Backend;
@@ -35,25 +34,24 @@ use crate::ops::refusal::slow_down;
 use crate::ops::requester::Arrival;
 use crate::rdma::token::Tokens;
 use crate::trace;
-use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, EXPECT, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, StatusCode};
 use s3s::service::S3Service;
-use s3s::{Body, HttpError, HttpResponse, S3Error, S3ErrorCode};
+use s3s::{Body, HttpError, HttpResponse, S3Error};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tenfour_rdma::{UnauthenticatedPeer, UnauthenticatedPeers};
+use tenfour_rdma::UnauthenticatedPeers;
 use tenfour_types::Scaled as _;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
-/// Memory for all forms at once, bytes. Theirs alone: whoever sends one is known only when it was read.
-const FORMS_BYTES: u64 = 4 * FORM_BYTES_MAX;
+/// Memory for the XML bodies of all unsigned requests, bytes. It is separate, so that they cannot starve authenticated users.
+const ANONYMOUS_DOCUMENTS_BYTES: u64 = 8 << 20;
 /// So large a part of all connections may send forms at once. For one more, the one that has been silent for longest has to go.
 const FORMS_PART: usize = 8;
 /// Memory for all other bodies at once that are not objects' bytes, bytes.
@@ -63,6 +61,7 @@ const DOCUMENTS_BYTES: u64 = 32 << 20;
 const LAST_LOGS_WITHIN: Duration = Duration::from_secs(5);
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-amz-request-id");
+const HOST_ID: HeaderName = HeaderName::from_static("x-amz-id-2");
 const SERVER: HeaderName = HeaderName::from_static("server");
 
 /// Answers requests.
@@ -70,8 +69,6 @@ pub struct Handler<B> {
     service: S3Service,
     /// For control requests.
     control: S3Service,
-    /// For forms.
-    posts: S3Service,
     /// For requests whose host names a bucket where no domain is configured for that.
     misaddressed: Misaddressed<B>,
     users: Users<B>,
@@ -84,7 +81,7 @@ pub struct Handler<B> {
     tokens: Arc<Tokens>,
     proxies: Proxies,
     rules: Rules,
-    forms: MemoryBudget,
+    anonymous_documents: MemoryBudget,
     form_senders: Arc<UnauthenticatedPeers>,
     documents: MemoryBudget,
     ids: AtomicU64,
@@ -94,7 +91,7 @@ pub struct Handler<B> {
 impl<B: Backend> Handler<B> {
     /// Over a backend.
     pub fn new(backend: B, config: &HttpConfig) -> Result<Self, DomainError> {
-        let (limits, form_limits) = library::limits();
+        let limits = library::limits();
         let rules = Rules {
             region: config.region.clone(),
             sigv2: config.sigv2,
@@ -105,9 +102,8 @@ impl<B: Backend> Handler<B> {
         let operations = Operations::new(backend.clone(), &rules, tokens.clone());
         let domain = rules.domain.as_ref();
         let uses = KeyUses::new(backend.clone(), &config.region);
-        let posts = builder(&uses, &operations, &form_limits, domain).build();
         let again = builder(&uses, &operations, &limits, domain).build();
-        let refusing = builder(&uses, &operations, &form_limits, None);
+        let refusing = builder(&uses, &operations, &limits, None);
         let misaddressed = Misaddressed::new(backend.clone(), domain, refusing);
         let mut control = builder(&uses, &operations, &limits, None);
         control.set_validation(AnyName);
@@ -117,7 +113,6 @@ impl<B: Backend> Handler<B> {
         Ok(Self {
             service: builder.build(),
             control: control.build(),
-            posts,
             misaddressed,
             users: Users::new(backend.clone()),
             api: Api::new(uses, config),
@@ -128,7 +123,7 @@ impl<B: Backend> Handler<B> {
             tokens,
             proxies: config.proxies.clone(),
             rules,
-            forms: MemoryBudget::new(FORMS_BYTES),
+            anonymous_documents: MemoryBudget::new(ANONYMOUS_DOCUMENTS_BYTES),
             form_senders: UnauthenticatedPeers::new(config.connections_max / FORMS_PART),
             documents: MemoryBudget::new(DOCUMENTS_BYTES),
             ids: AtomicU64::new(rand::random()),
@@ -191,6 +186,10 @@ impl<B: Backend> Handler<B> {
         let mut watch = self.figures.watch(&parts, &arrival.id, seen, (&self.rules, context.0), begun);
         parts.extensions.insert(arrival);
         let method = parts.method.clone();
+        let summary = RequestSummary::new(&parts, &id, self.rules.domain.as_deref());
+        let reads_bucket = matches!(method, Method::GET | Method::HEAD)
+            && !host::names_object(&parts, &self.rules)
+            && host::place(&parts.headers, &parts.uri, self.rules.domain.as_deref()).is_some();
         let page = self.cors.page(&parts);
         // An empty body is not asked for by "100 Continue". botocore takes the answer in its place, and then mistakes the next one that comes
         // by this connection.
@@ -201,17 +200,17 @@ impl<B: Backend> Handler<B> {
         let is_turned_away = !self.logs.audit.admits();
         // What is rare is apart: every request would carry room for it.
         let mut response = if is_turned_away {
-            refuse(Refusal::new("ServiceUnavailable", UNLOGGED).header("retry-after", "1"), &id)?
+            refuse(Refusal::new("ServiceUnavailable", UNLOGGED).header("retry-after", "1"))?
         } else if let Some(trace) = watch.trace() {
-            Box::pin(trace::around(Some(trace), self.respond(parts, body, &id, &intake))).await?
+            Box::pin(trace::around(Some(trace), self.respond(parts, body, &intake))).await?
         } else {
-            self.respond(parts, body, &id, &intake).await?
+            self.respond(parts, body, &intake).await?
         };
         if is_unasked || !intake.is_drained() || self.backend.is_ending() {
             // Said, so that the client does not send its next request into a connection that is about to close.
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        response::complete(&mut response);
+        response::complete(&mut response, &summary);
         let status = response.status().as_u16();
         if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
             let answer = response.body().bytes().unwrap_or_default();
@@ -222,7 +221,15 @@ impl<B: Backend> Handler<B> {
             self.cors.tell(page, headers);
         }
         if let Ok(id) = HeaderValue::from_str(&id) {
+            headers.insert(HOST_ID, id.clone());
             headers.insert(REQUEST_ID, id);
+        }
+        // Also on 403: clients discover the region with an unsigned HEAD.
+        if reads_bucket
+            && status != 404
+            && let Ok(region) = HeaderValue::from_str(&self.rules.region)
+        {
+            headers.insert(errors::REGION, region);
         }
         headers.insert(SERVER, HeaderValue::from_static("tenfour"));
         if self.console.is_some() {
@@ -243,19 +250,18 @@ impl<B: Backend> Handler<B> {
         &self,
         mut parts: Parts,
         body: Incoming,
-        id: &str,
         intake: &Intake,
     ) -> Result<HttpResponse, HttpError> {
         if Api::<B>::is_call(&parts, &self.rules) {
             parts.extensions.insert(intake.clone());
-            return Box::pin(self.api.answer(parts, body)).await.or_else(|refusal| refuse(refusal, id));
+            return Box::pin(self.api.answer(parts, body)).await.or_else(refuse);
         }
         if parts.method == Method::OPTIONS {
-            return Box::pin(self.cors.preflight(&parts)).await.or_else(|refusal| refuse(refusal, id));
+            return Box::pin(self.cors.preflight(&parts)).await.or_else(refuse);
         }
         match self.admit(&mut parts).await {
-            Ok((admitted, service)) => self.pass_on(parts, body, admitted, service, id, intake).await,
-            Err(refusal) => refuse(refusal, id),
+            Ok((admitted, service)) => self.pass_on(parts, body, admitted, service, intake).await,
+            Err(refusal) => refuse(refusal),
         }
     }
 
@@ -274,37 +280,30 @@ impl<B: Backend> Handler<B> {
             guard::bucket_name(parts, rules)?;
         }
         signature::take_date(&mut parts.headers, &admitted.signature);
-        if let (SignatureKind::PresignedV4, Some(query)) =
-            (&admitted.signature, Query::parse(parts.uri.query()))
-        {
-            headers::take_moved(&mut parts.headers, &query)?;
-        }
+        signature::tidy_authorization(&mut parts.headers);
         let service = match admitted.signature {
             _ if meant.is_some() => &self.misaddressed.service,
             _ if is_control => &self.control,
-            SignatureKind::Form => &self.posts,
             _ => &self.service,
         };
         Ok((admitted, service))
     }
 
-    /// A form as the library can read it.
-    async fn form(&self, body: Body, parts: &mut Parts) -> Result<Body, Refusal> {
-        let (body, unread) = form::readable(body).await?;
-        if let Some(tags) = unread.tags {
-            parts.extensions.insert(tags);
+    /// Receives and authenticates the fields of a form. Until then its sender is unknown, and may be evicted for others.
+    async fn form(
+        &self,
+        mut parts: Parts,
+        body: Incoming,
+        intake: &Intake,
+    ) -> Result<Request<Body>, Refusal> {
+        let sender = self.form_senders.enter();
+        let upload = sender.stays_for(form::receive(body, intake, &sender)).await.ok_or_else(slow_down)??;
+        let requester = form_signature::verify(&upload.fields, &self.users, &self.rules).await?;
+        if let Some(token) = upload.fields.get("x-amz-security-token").filter(|token| !token.is_empty()) {
+            parts.extensions.insert(session::open(token, &requester.access_key, &self.backend)?);
         }
-        if let Some(signature) = unread.signature {
-            if self.rules.sigv2 == SigV2::Off {
-                let text = "Signatures of version 2 are not taken here: sign the form with AWS4-HMAC-SHA256.";
-                return Err(errors::refusal(S3ErrorCode::AccessDenied, text));
-            }
-            parts.extensions.insert(signature.verify(&self.users).await?);
-        }
-        if let Some((bucket, _)) = host::place(&parts.headers, &parts.uri, self.rules.domain.as_deref()) {
-            form_policy::admit(&unread.fields, bucket.as_str())?;
-        }
-        Ok(body)
+        parts.extensions.insert(requester);
+        Ok(form::placeholder(parts, upload))
     }
 
     async fn pass_on(
@@ -313,10 +312,15 @@ impl<B: Backend> Handler<B> {
         body: Incoming,
         admitted: Admitted,
         service: &S3Service,
-        id: &str,
         intake: &Intake,
     ) -> Result<HttpResponse, HttpError> {
         let Admitted { signature, payload } = admitted;
+        if signature == SignatureKind::Form {
+            return match Box::pin(self.form(parts, body, intake)).await {
+                Ok(request) => service.call(request).await,
+                Err(refusal) => refuse(refusal),
+            };
+        }
         let has_document = payload.is_none() && !body.is_end_stream() && document::is_document(&parts);
         normalize::mark(&mut parts, has_document);
         if let Some(payload) = payload {
@@ -327,39 +331,24 @@ impl<B: Backend> Handler<B> {
             parts.extensions.insert(RawBody::new(body, payload, seed, intake.clone()));
             return service.call(Request::from_parts(parts, Body::empty())).await;
         }
-        let is_form = signature == SignatureKind::Form;
-        // Whose form it is cannot be known before it was read.
-        let sender = is_form.then(|| Arc::new(self.form_senders.enter()));
-        let limits = if is_form {
-            Limits { most: FORM_BYTES_MAX, tags_max: usize::MAX, budget: self.forms.clone() }
-        } else {
-            Limits { most: document::XML_BYTES_MAX, tags_max: XML_TAGS_MAX, budget: self.documents.clone() }
+        let budget =
+            if signature == SignatureKind::Anonymous { &self.anonymous_documents } else { &self.documents };
+        let limits = Limits { most: document::XML_BYTES_MAX, tags_max: XML_TAGS_MAX, budget: budget.clone() };
+        let (body, slot) = match checked(&parts, body, limits, intake) {
+            Ok(checked) => checked,
+            Err(refusal) => return refuse(refusal),
         };
-        match checked(&parts, body, sender.clone(), limits, intake) {
-            Ok((body, slot)) => {
-                let body = match sender {
-                    Some(sender) => {
-                        let form = Box::pin(self.form(body, &mut parts));
-                        sender.stays_for(form).await.unwrap_or_else(|| Err(slow_down()))
-                    }
-                    None => Ok(body),
-                };
-                let is_copy = parts.method == Method::PUT && parts.headers.contains_key("x-amz-copy-source");
-                let response = match body {
-                    Ok(body) if is_copy => {
-                        let (service, request) = (service.clone(), Request::from_parts(parts, body));
-                        early::answer(early::WITHIN.scaled(), async move { service.call(request).await })
-                            .await?
-                    }
-                    Ok(body) => service.call(Request::from_parts(parts, body)).await?,
-                    Err(refusal) => refuse(refusal, id)?,
-                };
-                match slot.and_then(|slot| slot.error().cloned()) {
-                    Some(error) => refuse(error, id),
-                    None => Ok(response),
-                }
-            }
-            Err(refusal) => refuse(refusal, id),
+        let is_copy = parts.method == Method::PUT && parts.headers.contains_key("x-amz-copy-source");
+        let request = Request::from_parts(parts, body);
+        let response = if is_copy {
+            let service = service.clone();
+            early::answer(early::WITHIN.scaled(), async move { service.call(request).await }).await?
+        } else {
+            service.call(request).await?
+        };
+        match slot.and_then(|slot| slot.error().cloned()) {
+            Some(error) => refuse(error),
+            None => Ok(response),
         }
     }
 
@@ -378,30 +367,23 @@ fn is_monitor(request: &Request<Incoming>, rules: &Rules) -> bool {
             && signature::is_signed(request.headers(), request.uri()))
 }
 
-/// The body as the library may read it, from the sender of a form or from somebody who is known.
+/// The body as the library may read it.
 fn checked(
     parts: &Parts,
     body: Incoming,
-    sender: Option<Arc<UnauthenticatedPeer>>,
     limits: Limits,
     intake: &Intake,
 ) -> Result<(Body, Option<Arc<Slot>>), Refusal> {
     if body.is_end_stream() {
         return Ok((Body::empty(), None));
     }
-    let expected = if sender.is_some() {
-        Expected::default()
-    } else {
-        Expected::of_document(&parts.headers, parts.uri.query())?
-    };
-    let body = body.inspect_frame(move |_| sender.iter().for_each(|sender| sender.is_heard()));
+    let expected = Expected::of_document(&parts.headers, parts.uri.query())?;
     let (body, slot) =
         buffered::checked(body, limits, expected, buffered::is_framed(&parts.headers), intake.clone());
     Ok((body, Some(slot)))
 }
 
-fn refuse(refusal: impl Into<Refusal>, id: &str) -> Result<HttpResponse, HttpError> {
-    let mut error: S3Error = s3(refusal);
-    error.set_request_id(id);
+fn refuse(refusal: impl Into<Refusal>) -> Result<HttpResponse, HttpError> {
+    let error: S3Error = s3(refusal);
     error.to_http_response().map_err(|error| HttpError::new(Box::new(error)))
 }

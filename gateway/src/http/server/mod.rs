@@ -9,5 +9,6 @@ pub mod proxies;
 pub mod readiness;
 pub mod seen;
 mod socket;
+mod spelling;
 pub mod tls;
 mod watch;

@@ -1,5 +1,6 @@
 //! Buckets: list, create, find, delete.
 
+use super::encryption::answered;
 use super::operations::{Operations, header, owner, requester, wants};
 use super::ownership::named_ownership;
 use super::settings::parsed;
@@ -12,6 +13,7 @@ use crate::http::request::host::leaves_host;
 use crate::http::request::normalize::document::BucketTags;
 use crate::ops::requester::Wants;
 use crate::ops::{Backend, OpError, acls, buckets};
+use hyper::HeaderMap;
 use s3s::dto::{
     Bucket, BucketLocationConstraint, CreateBucketInput, CreateBucketOutput, DeleteBucketInput,
     DeleteBucketOutput, GetBucketLocationInput, GetBucketLocationOutput, HeadBucketInput, HeadBucketOutput,
@@ -37,6 +39,10 @@ fn begins_with(request: &S3Request<CreateBucketInput>) -> Result<BucketSettings,
         settings.documents.extend(tags.map(|tags| (TAGGING.to_owned(), tags)));
     }
     Ok(settings)
+}
+
+fn arn(bucket: &str) -> HeaderMap {
+    answered(vec![("x-amz-bucket-arn", format!("arn:aws:s3:::{bucket}"))])
 }
 
 impl<B: Backend> Operations<B> {
@@ -80,6 +86,9 @@ impl<B: Backend> Operations<B> {
     ) -> S3Result<S3Response<CreateBucketOutput>> {
         refuse_unsupported(&request.headers).map_err(s3)?;
         let configuration = request.input.create_bucket_configuration.as_ref();
+        if configuration.is_some_and(|given| given.location.is_some() || given.bucket.is_some()) {
+            return Err(s3(errors::not_implemented("A directory bucket (<Location> or <Bucket>)")));
+        }
         let constraint = configuration.and_then(|configuration| configuration.location_constraint.as_ref());
         if let Some(constraint) =
             constraint.map(BucketLocationConstraint::as_str).filter(|text| !text.is_empty())
@@ -107,7 +116,7 @@ impl<B: Backend> Operations<B> {
             }
             Err(error) => return Err(s3(error)),
         }
-        Ok(S3Response::new(CreateBucketOutput { location }))
+        Ok(S3Response::with_headers(CreateBucketOutput { location }, arn(name.as_str())))
     }
 
     /// In the first region, and nowhere else, S3 lets one make a bucket again that one has. Not while it is being removed.
@@ -135,10 +144,8 @@ impl<B: Backend> Operations<B> {
     ) -> S3Result<S3Response<HeadBucketOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
         buckets::find(&self.backend, &wants).await.map_err(s3)?;
-        Ok(S3Response::new(HeadBucketOutput {
-            bucket_region: Some(self.region.to_string()),
-            ..Default::default()
-        }))
+        let output = HeadBucketOutput { access_point_alias: Some(false), ..Default::default() };
+        Ok(S3Response::with_headers(output, arn(&request.input.bucket)))
     }
 
     pub(super) async fn on_delete_bucket(

@@ -5,12 +5,14 @@ use super::settings::malformed;
 use crate::http::errors::{self, Refusal, custom, s3};
 use crate::http::request::headers::joined;
 use crate::http::request::normalize::as_sent;
+use crate::http::request::normalize::document::BlockedEncryptionTypes;
+use crate::http::response::xml::Insertion;
 use crate::keys::{Asked, CustomerKey};
-use crate::ops::encryption::asked::{self, AES256, CustomerHeaders, KMS, METHOD, OWN};
-use crate::ops::encryption::by_default::{DOCUMENT, Rule};
+use crate::ops::encryption::asked::{self, AES256, BUCKET_KEY, CustomerHeaders, KMS, METHOD, OWN};
+use crate::ops::encryption::by_default::{BLOCKED_TYPES, DOCUMENT, Rule};
 use crate::ops::encryption::told::Header;
 use crate::ops::encryption::{of_cluster, try_out};
-use crate::ops::requester::Arrival;
+use crate::ops::requester::{Arrival, Wants};
 use crate::ops::{Backend, buckets};
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
@@ -22,6 +24,10 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata::api::cluster::BucketChange;
+
+/// Values of `<EncryptionType>`.
+const SSE_C: &str = "SSE-C";
+const NONE: &str = "NONE";
 
 impl<B: Backend> Operations<B> {
     /// Whether nobody on the way could read a client's key, or nobody minds. Where a trusted proxy stands between, what the client speaks with it counts.
@@ -36,7 +42,16 @@ impl<B: Backend> Operations<B> {
         extensions: &Extensions,
         headers: &HeaderMap,
     ) -> S3Result<Option<Asked>> {
-        asked::of_new(|name| joined(headers, name), self.keeps_keys_secret(extensions)).map_err(s3)
+        let asked = asked::of_new(|name| joined(headers, name), self.keeps_keys_secret(extensions));
+        let mut asked = asked.map_err(s3)?;
+        if let Some(Asked::Kms { bucket_key, .. }) = &mut asked
+            && !headers.contains_key(BUCKET_KEY)
+            && let Some(wants) = extensions.get::<Wants>()
+        {
+            *bucket_key =
+                Rule::of_bucket(&self.backend.config(), wants.bucket()).is_some_and(|rule| rule.bucket_key);
+        }
+        Ok(asked)
     }
 
     /// The key that a client sends for an object that is there.
@@ -68,8 +83,18 @@ impl<B: Backend> Operations<B> {
             let text = "The server side encryption configuration was not found";
             return Err(s3(custom("ServerSideEncryptionConfigurationNotFoundError", 404, text)));
         };
+        let blocked = rule.blocks_customer_keys.map(|blocks| if blocks { SSE_C } else { NONE });
         let configuration = Some(ServerSideEncryptionConfiguration { rules: vec![written(rule)] });
-        Ok(S3Response::new(GetBucketEncryptionOutput { server_side_encryption_configuration: configuration }))
+        let mut response = S3Response::new(GetBucketEncryptionOutput {
+            server_side_encryption_configuration: configuration,
+        });
+        if let Some(blocked) = blocked {
+            let xml = format!(
+                "<BlockedEncryptionTypes><EncryptionType>{blocked}</EncryptionType></BlockedEncryptionTypes>"
+            );
+            response.extensions.insert(Insertion { before: "</Rule>", xml });
+        }
+        Ok(response)
     }
 
     pub(super) async fn on_put_bucket_encryption(
@@ -77,7 +102,15 @@ impl<B: Backend> Operations<B> {
         request: S3Request<PutBucketEncryptionInput>,
     ) -> S3Result<S3Response<PutBucketEncryptionOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
-        let rule = read(request.input.server_side_encryption_configuration).map_err(s3)?;
+        let mut rule = read(request.input.server_side_encryption_configuration).map_err(s3)?;
+        let blocks = request.extensions.get().map(blocks_customer_keys).transpose().map_err(s3)?;
+        if self.backend.level() >= BLOCKED_TYPES {
+            rule.blocks_customer_keys = blocks;
+        } else if blocks == Some(true) {
+            let text =
+                format!("Blocking SSE-C needs cluster level {BLOCKED_TYPES}: finish the upgrade first.");
+            return Err(s3(errors::refusal(S3ErrorCode::NotImplemented, text)));
+        }
         try_out(&self.backend, &rule).await.map_err(s3)?;
         self.set(&wants, DOCUMENT, rule.to_text()).await?;
         Ok(S3Response::new(PutBucketEncryptionOutput::default()))
@@ -104,7 +137,16 @@ pub(super) fn answered(told: Vec<Header>) -> HeaderMap {
     told.into_iter().filter_map(header).collect()
 }
 
-fn written(Rule { is_kms, key_id, bucket_key }: Rule) -> ServerSideEncryptionRule {
+fn blocks_customer_keys(BlockedEncryptionTypes(xml): &BlockedEncryptionTypes) -> Result<bool, Refusal> {
+    let elements = xml.trim().split_terminator("</EncryptionType>");
+    let types: Vec<_> = elements.map(|element| element.trim().strip_prefix("<EncryptionType>")).collect();
+    match [NONE, SSE_C].into_iter().find(|known| types.iter().all(|given| *given == Some(*known))) {
+        Some(blocked) => Ok(blocked == SSE_C),
+        None => Err(malformed("the blocked EncryptionType is either NONE or SSE-C")),
+    }
+}
+
+fn written(Rule { is_kms, key_id, bucket_key, .. }: Rule) -> ServerSideEncryptionRule {
     let default = ServerSideEncryptionByDefault {
         kms_master_key_id: key_id,
         sse_algorithm: ServerSideEncryption::from_static(if is_kms { KMS } else { AES256 }),
@@ -125,7 +167,7 @@ fn read(given: ServerSideEncryptionConfiguration) -> Result<Rule, Refusal> {
     };
     let key_id = default.kms_master_key_id.filter(|id| !id.is_empty());
     match default.sse_algorithm.as_str() {
-        KMS => Ok(Rule { is_kms: true, key_id, bucket_key }),
+        KMS => Ok(Rule { is_kms: true, key_id, bucket_key, ..Rule::default() }),
         AES256 if key_id.is_some() => {
             let text = "a KMSMasterKeyID is not applicable if the default sse algorithm is not aws:kms or aws:kms:dsse";
             Err(errors::refusal(S3ErrorCode::InvalidArgument, text))

@@ -1,95 +1,110 @@
-//! Objects that a browser's form brings.
+//! PostObject: uploads by browser forms.
 
 use super::encryption::answered;
 use super::operations::{DEFAULT_KIND, Operations, wants};
 use super::settings::parsed;
 use super::tagging::tags;
-use super::translate::{self, etag};
-use crate::http::body::expected::Expected;
+use super::translate;
+use crate::http::body::expected::{Expected, print};
 use crate::http::body::payload::BodySource;
 use crate::http::errors::{self, Refusal, s3};
-use crate::http::request::form::FormTags;
-use crate::http::request::form_signature::VerifiedV2;
+use crate::http::request::form::{self, Fields, PendingUpload, Upload};
+use crate::http::request::form_policy;
+use crate::http::request::form_signature::required;
 use crate::http::request::headers::{joined, kept, refuse_unsupported};
-use crate::http::request::normalize::xml::plain;
+use crate::http::request::hoisted::parse_header;
+use crate::http::request::normalize::{canonical, xml::plain};
 use crate::http::response::headers;
 use crate::http::response::posted::Posted;
 use crate::ops::attributes::{self, OBJECT_TAGS_MAX};
-use crate::ops::dates::iso_date;
 use crate::ops::encryption::Encrypting;
-use crate::ops::encryption::asked::{BUCKET_KEY, CONTEXT, KEY_ID, METHOD, OWN};
+use crate::ops::encryption::asked::is_about;
+use crate::ops::headers::is_kept;
 use crate::ops::requester::Wants;
-use crate::ops::{Backend, actions, facts, retention};
-use crate::transfer::Destination;
+use crate::ops::{Backend, actions, checksum, facts, retention};
+use crate::transfer::{Destination, Source, SourceError, WriteError};
 use hyper::HeaderMap;
-use hyper::header::{HeaderName, HeaderValue};
 use s3s::dto::{PostObjectInput, PostObjectOutput};
-use s3s::region::Region;
-use s3s::stream::ByteStream as _;
-use s3s::{Body, S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_access::acl_request::CANNED;
+use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
+use std::ops::RangeInclusive;
+use tenfour_access::acl_request::{CANNED, asks};
 use tenfour_metadata::api::Precondition;
 use tenfour_metadata::api::index::EventKind;
 
 impl<B: Backend> Operations<B> {
-    /// The library has read the form (it is small), and verified its policy and its signature.
+    /// The form is in the request's extensions, with its signature verified; s3s saw only [`form::placeholder`].
     pub(super) async fn on_post_object(
         &self,
         request: S3Request<PostObjectInput>,
     ) -> S3Result<S3Response<PostObjectOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let is_v2 = request.extensions.get::<VerifiedV2>().is_some();
-        self.signed_as_allowed(is_v2, request.region.as_ref(), request.service.as_deref())?;
-        let sent_to = self.url(&request);
-        let mut input = request.input;
-        let mut fields = form_headers(&input);
-        if let Some(FormTags { tagging, acl, .. }) = request.extensions.get() {
-            let tags = tagging.as_deref().map(tags_of).transpose().map_err(s3)?;
-            fields.extend(tags.map(|tags| (HeaderName::from_static(attributes::TAGGING), tags)));
-            let acl = acl.as_ref().and_then(|acl| HeaderValue::from_str(acl).ok());
-            fields.extend(acl.map(|acl| (HeaderName::from_static(CANNED), acl)));
+        let bucket = &request.input.bucket;
+        let upload = request.extensions.get::<PendingUpload>().and_then(PendingUpload::take);
+        let Upload { fields, file } = upload.ok_or_else(|| s3(form::malformed()))?;
+        let key = required(&fields, "key").map_err(s3)?;
+        if key.is_empty() {
+            return Err(s3(errors::refusal(S3ErrorCode::InvalidArgument, "The key must not be empty.")));
         }
-        refuse_unsupported(&fields).map_err(s3)?;
-        let wants = may_store(&wants, &input.key, &fields).storing(EventKind::Post);
-        let expected = Expected::of(&fields).map_err(s3)?;
-        let mut headers = kept(&fields).map_err(s3)?;
+        let sizes = form_policy::admit(&fields, bucket).map_err(s3)?;
+        let sent = form_headers(&fields).map_err(s3)?;
+        let wants = may_store(&wants(&request, bucket)?, key, &sent).storing(EventKind::Post);
+        if wants.who().is_anonymous() {
+            // Decided from the cache, so that anybody's forms cause no requests to the metadata service.
+            wants.bucket_now(&self.backend).await.map_err(s3)?;
+        }
+        let _turn = self.turn(&wants)?;
+        let expected = Expected::of(&sent).map_err(s3)?;
+        let mut headers = kept(&sent).map_err(s3)?;
         retention::admit(&self.backend, &wants, &headers).await.map_err(s3)?;
-        self.give_acl(&wants, &fields, &mut headers).await?;
-        let asked = self.asked_encryption(&request.extensions, &fields)?;
+        self.give_acl(&wants, &sent, &mut headers).await?;
+        let asked = self.asked_encryption(&request.extensions, &sent)?;
         let encrypting = Encrypting::new(&self.backend, &wants, asked).await.map_err(s3)?;
         encrypting.mark(&mut headers);
-        let to = Destination::Object {
-            key: translate::key(&input.key).map_err(s3)?,
-            headers,
-            precondition: Precondition::None,
-        };
-        let blob = input.body.take();
-        let size = blob.as_ref().and_then(|blob| blob.remaining_length().exact()).unwrap_or(0);
-        let body = blob.map_or_else(Body::empty, Body::from);
+        let object = translate::key(key).map_err(s3)?;
+        let to = Destination::Object { key: object.clone(), headers, precondition: Precondition::None };
         let kinds = if expected.kind().is_some() { &[][..] } else { &[DEFAULT_KIND] };
-        let mut source = BodySource::new(body, size as u64, None, None, expected, kinds);
-        let stored = encrypting.store(&self.backend, &wants, to, &mut source).await.map_err(s3)?;
-        let posted = Posted::new(&sent_to, &input.bucket, &input.key, stored.summary.etag);
+        let mut source = BodySource::of_form(file, &sizes, expected, kinds);
+        let stored = encrypting.store(&self.backend, &wants, to, &mut source).await;
+        let stored = stored.map_err(|error| s3(upload_error(error, &source, &sizes)))?;
+
+        let mut told = encrypting.told();
+        told.extend(stored.version_id.map(|id| ("x-amz-version-id", id.to_string())));
+        for sum in &stored.summary.checksums {
+            told.extend([
+                (checksum::header(sum.kind), print(sum)),
+                ("x-amz-checksum-type", "FULL_OBJECT".into()),
+            ]);
+        }
         let mut headers = headers::transport(stored.transports);
-        headers.extend(posted.headers(input.success_action_redirect.is_some()));
-        headers.extend(answered(encrypting.told()));
-        // The library has no place for it in the answer to a form.
-        let version_id = stored.version_id.and_then(|id| HeaderValue::from_str(&id.to_string()).ok());
-        headers.extend(version_id.map(|id| (HeaderName::from_static("x-amz-version-id"), id)));
-        let output =
-            PostObjectOutput { e_tag: Some(etag(stored.summary.etag)), ..PostObjectOutput::default() };
-        let mut response = S3Response::with_headers(output, headers);
-        response.extensions.insert(posted);
+        headers.extend(answered(told));
+        headers.extend(self.expiration_of(&wants, &object).await);
+        let mut response = S3Response::with_headers(PostObjectOutput::default(), headers);
+        response.extensions.insert(Posted {
+            url: self.url(&request),
+            bucket: bucket.clone(),
+            key: key.to_owned(),
+            etag: format!("\"{}\"", stored.summary.etag),
+            redirect: fields.get("success_action_redirect").or_else(|| fields.get("redirect")).cloned(),
+            status: fields.get("success_action_status").cloned(),
+        });
         Ok(response)
     }
+}
 
-    /// A form's signature is inside it, where our guard does not see it. One of version 2 names no region.
-    fn signed_as_allowed(&self, is_v2: bool, region: Option<&Region>, service: Option<&str>) -> S3Result<()> {
-        if is_v2 || region.is_some_and(|region| *region.as_str() == *self.region) && service == Some("s3") {
-            return Ok(());
+/// The source reports a file outside `sizes` as too long or truncated.
+fn upload_error(error: WriteError, source: &impl Source, sizes: &RangeInclusive<u64>) -> Refusal {
+    let (min, max) = (sizes.start(), sizes.end());
+    match error {
+        WriteError::Source(SourceError::TooLong) => {
+            let text = format!("Your proposed upload exceeds the maximum allowed size of {max} bytes.");
+            errors::refusal(S3ErrorCode::EntityTooLarge, text)
         }
-        let text = format!("The form must be signed for the service s3 and the region {}.", self.region);
-        Err(s3(errors::refusal(S3ErrorCode::AccessDenied, text).header(errors::REGION, &self.region)))
+        WriteError::Source(SourceError::Truncated) if source.size() < *min => {
+            let text =
+                format!("Your proposed upload is smaller than the minimum allowed size of {min} bytes.");
+            errors::refusal(S3ErrorCode::EntityTooSmall, text)
+        }
+        WriteError::Source(SourceError::Malformed(_)) => form::malformed(),
+        error => error.into(),
     }
 }
 
@@ -102,67 +117,35 @@ fn may_store(wants: &Wants, key: &str, fields: &HeaderMap) -> Wants {
         .knowing([facts::of_headers(field), facts::of_creation("PostObject")].concat())
 }
 
-/// The tags of a form's document, as a PUT has them.
-fn tags_of(document: &str) -> Result<HeaderValue, Refusal> {
+/// Converts the XML of the field `tagging` to the value of `x-amz-tagging`.
+fn tags_of(document: &str) -> Result<String, Refusal> {
     let xml = plain(document.as_bytes())?;
-    let tags = tags(parsed(std::str::from_utf8(&xml).unwrap_or_default())?, OBJECT_TAGS_MAX)?;
-    HeaderValue::from_str(&attributes::tag_query(&tags))
-        .map_err(|error| errors::refusal(S3ErrorCode::InvalidTag, error.to_string()))
+    let tagging = parsed(std::str::from_utf8(&xml).unwrap_or_default());
+    let tagging = tagging.map_err(|_| super::settings::malformed("the field 'tagging' is not a tag set"))?;
+    Ok(attributes::tag_query(&tags(tagging, OBJECT_TAGS_MAX)?))
 }
 
-/// The fields of a form that are headers of a PUT.
-fn form_headers(input: &PostObjectInput) -> HeaderMap {
-    let expires = input.expires.clone().map(|time| {
-        let ms = time::OffsetDateTime::from(time).unix_timestamp().saturating_mul(1000);
-        headers::http_date(u64::try_from(ms).unwrap_or(0))
-    });
-    let until = input.object_lock_retain_until_date.clone().map(|time| {
-        let ms = time::OffsetDateTime::from(time).unix_timestamp_nanos() / 1_000_000;
-        iso_date(u64::try_from(ms).unwrap_or(0))
-    });
-    let fields = [
-        ("content-type", input.content_type.as_ref().map(ToString::to_string)),
-        ("cache-control", input.cache_control.clone()),
-        ("content-disposition", input.content_disposition.clone()),
-        ("content-encoding", input.content_encoding.clone()),
-        ("content-language", input.content_language.clone()),
-        ("expires", expires),
-        ("content-md5", input.content_md5.clone()),
-        ("x-amz-checksum-crc32", input.checksum_crc32.clone()),
-        ("x-amz-checksum-crc32c", input.checksum_crc32c.clone()),
-        ("x-amz-checksum-crc64nvme", input.checksum_crc64nvme.clone()),
-        ("x-amz-checksum-sha1", input.checksum_sha1.clone()),
-        ("x-amz-checksum-sha256", input.checksum_sha256.clone()),
-        ("x-amz-acl", input.acl.as_ref().map(|acl| acl.as_str().to_owned())),
-        ("x-amz-storage-class", input.storage_class.as_ref().map(|class| class.as_str().to_owned())),
-        ("x-amz-tagging", input.tagging.clone()),
-        ("x-amz-website-redirect-location", input.website_redirect_location.clone()),
-        (METHOD, input.server_side_encryption.as_ref().map(|kind| kind.as_str().to_owned())),
-        (KEY_ID, input.ssekms_key_id.clone()),
-        (CONTEXT, input.ssekms_encryption_context.clone()),
-        (BUCKET_KEY, input.bucket_key_enabled.map(|is_enabled| is_enabled.to_string())),
-        (OWN.algorithm, input.sse_customer_algorithm.clone()),
-        (OWN.key, input.sse_customer_key.clone()),
-        (OWN.md5, input.sse_customer_key_md5.clone()),
-        (attributes::LOCK_MODE, input.object_lock_mode.as_ref().map(|mode| mode.as_str().to_owned())),
-        (attributes::LOCK_UNTIL, until),
-        (
-            attributes::LEGAL_HOLD,
-            input.object_lock_legal_hold_status.as_ref().map(|status| status.as_str().to_owned()),
-        ),
-    ];
-    let user = input
-        .metadata
-        .iter()
-        .flatten()
-        .map(|(name, value)| (format!("x-amz-meta-{name}"), Some(value.clone())));
-    let mut map = HeaderMap::new();
-    for (name, value) in fields.into_iter().map(|(name, value)| (name.to_owned(), value)).chain(user) {
-        let name = name.parse::<HeaderName>();
-        let value = value.and_then(|value| HeaderValue::from_bytes(value.as_bytes()).ok());
-        if let (Ok(name), Some(value)) = (name, value) {
-            map.insert(name, value);
-        }
+/// The headers of the PUT that is equivalent to a form.
+fn form_headers(fields: &Fields) -> Result<HeaderMap, Refusal> {
+    let (mut headers, mut others) = (HeaderMap::new(), HeaderMap::new());
+    for (name, value) in fields {
+        let (name, value) = match name.as_str() {
+            "acl" | "content-md5" | "tagging" if value.is_empty() => continue,
+            "acl" => parse_header(CANNED, value)?,
+            "tagging" => parse_header(attributes::TAGGING, &tags_of(value)?)?,
+            "x-amz-checksum-algorithm" => parse_header("x-amz-sdk-checksum-algorithm", value)?,
+            name if name == "content-md5" || name.starts_with("x-amz-checksum-") => {
+                parse_header(name, value)?
+            }
+            name if is_kept(name) || asks(name) || is_about(name) => parse_header(name, value)?,
+            name => {
+                others.extend(parse_header(name, value).ok().filter(|_| !value.is_empty()));
+                continue;
+            }
+        };
+        headers.insert(name, value);
     }
-    map
+    let headers = canonical(&headers).unwrap_or(headers);
+    refuse_unsupported(&headers).and_then(|()| refuse_unsupported(&others))?;
+    Ok(headers)
 }

@@ -11,8 +11,9 @@ use crate::http::request::headers::kept;
 use crate::http::request::normalize::as_sent;
 use crate::ops::dates::http_date;
 use crate::ops::lifecycle::{DOCUMENT, Due, Lifecycle, Subject};
-use crate::ops::requester::Wants;
-use crate::ops::{Backend, attributes, buckets, now_ms};
+use crate::ops::requester::{Visitor, Wants};
+use crate::ops::{Backend, attributes, buckets};
+use crate::transfer::Wanted;
 use hyper::HeaderMap;
 use hyper::header::HeaderValue;
 use s3s::dto::{
@@ -133,10 +134,32 @@ impl<B: Backend> Operations<B> {
         self.tell_expiration(headers, wants, None, &subject);
     }
 
-    /// When an upload that begins now is aborted if nobody completes it, and by which rule, if a header can carry its id.
-    pub(super) fn abort_of_new(&self, wants: &Wants, key: &ObjectKey) -> Option<(Timestamp, Option<String>)> {
+    /// The expiration header of the object that was just stored under `key`. Looks the object up only in buckets with rules.
+    pub(super) async fn expiration_of(&self, wants: &Wants, key: &ObjectKey) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        if self.rules_of(wants).is_some()
+            && let Ok(found) = self.backend.get(&Visitor(wants), key, None, Wanted::Head).await
+        {
+            let subject = Subject::new(
+                key.as_str(),
+                found.manifest.size,
+                &found.attributes,
+                found.manifest.modified_ms,
+            );
+            self.tell_expiration(&mut headers, wants, None, &subject);
+        }
+        headers
+    }
+
+    /// When an upload is aborted if nobody completes it, and by which rule, if a header can carry its id.
+    pub(super) fn abort_of(
+        &self,
+        wants: &Wants,
+        key: &ObjectKey,
+        created_ms: u64,
+    ) -> Option<(Timestamp, Option<String>)> {
         let rules = self.rules_of(wants)?;
-        let due = rules.upload(key.as_str(), now_ms(), self.backend.lifecycle_day())?;
+        let due = rules.upload(key.as_str(), created_ms, self.backend.lifecycle_day())?;
         let rule = HeaderValue::from_bytes(due.rule.as_bytes()).is_ok().then(|| due.rule.to_owned());
         Some((timestamp(due.at_ms), rule))
     }

@@ -5,7 +5,7 @@ use super::translate::{self, ChecksumFields, algorithm, checksum_type, etag, tim
 use crate::http::errors::{self, s3};
 use crate::http::query::percent_encode;
 use crate::http::response::xml::repeated;
-use crate::ops::attributes::{STANDARD, STORAGE_CLASS, encryption};
+use crate::ops::attributes::{STANDARD, STORAGE_CLASS, encryption, split};
 use crate::ops::encryption::admit_to_checksums;
 use crate::ops::listing::{self, Page};
 use crate::ops::{Backend, upload, upload_listing};
@@ -15,7 +15,7 @@ use s3s::dto::{
     ListPartsOutput, MultipartUpload, Object, ObjectStorageClass, Owner, Part, StorageClass,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_metadata::api::{ListEntry, ListPage};
+use tenfour_metadata::api::{ListEntry, ListPage, UploadView};
 
 /// How keys are written in an answer.
 #[derive(Clone, Copy)]
@@ -75,6 +75,7 @@ fn show(page: ListPage, writing: Writing, owner: Option<&Owner>) -> Shown {
             e_tag: Some(etag(tag)),
             last_modified: Some(timestamp(modified_ms)),
             storage_class: Some(ObjectStorageClass::from(class.unwrap_or_else(|| STANDARD.to_owned()))),
+            checksum_type: translate::listed_checksum_type(tag, &checksums),
             checksum_algorithm: some(checksums.into_iter().map(algorithm).collect()),
             owner: owner.cloned(),
             ..Object::default()
@@ -172,6 +173,12 @@ impl<B: Backend> Operations<B> {
         Ok(self.owner_of(&bucket))
     }
 
+    /// The user who started an upload, where the bucket records that; otherwise the bucket's owner.
+    fn uploader(&self, upload: &UploadView, bucket_owner: &Owner) -> Owner {
+        let (_, attributes) = split(upload.headers.clone());
+        attributes.owner().map_or_else(|| bucket_owner.clone(), |id| self.user(id))
+    }
+
     pub(super) async fn on_list_multipart_uploads(
         &self,
         request: S3Request<ListMultipartUploadsInput>,
@@ -190,12 +197,13 @@ impl<B: Backend> Operations<B> {
         };
         let found = upload_listing::list(&self.backend, &wants, &page).await.map_err(s3)?;
         let owner = self.owner(&wants).await?;
-        let uploads = found.uploads.into_iter().map(|upload| MultipartUpload {
+        let uploads = found.uploads.into_iter().map(|upload| (self.uploader(&upload, &owner), upload));
+        let uploads = uploads.map(|(owner, upload)| MultipartUpload {
             key: Some(writing.text(&upload.key)),
             upload_id: Some(upload.upload.to_string()),
             initiated: Some(timestamp(upload.created_ms)),
             initiator: Some(Initiator { id: owner.id.clone(), display_name: owner.display_name.clone() }),
-            owner: Some(owner.clone()),
+            owner: Some(owner),
             storage_class: Some(StorageClass::from(
                 upload.headers.get(STORAGE_CLASS).unwrap_or(STANDARD).to_owned(),
             )),
@@ -236,7 +244,8 @@ impl<B: Backend> Operations<B> {
         if let Some(encryption) = encryption(&view.upload.headers) {
             admit_to_checksums(&self.backend, &wants, &encryption).await.map_err(s3)?;
         }
-        let owner = self.owner(&wants).await?;
+        let owner = self.uploader(&view.upload, &self.owner(&wants).await?);
+        let (abort_date, abort_rule_id) = self.abort_of(&wants, &key, view.upload.created_ms).unzip();
         let last = view.parts.last().and_then(|part| i32::try_from(part.number).ok());
         let class = view.upload.headers.get(STORAGE_CLASS).unwrap_or(STANDARD).to_owned();
         let parts = view.parts.into_iter().map(|part| {
@@ -267,7 +276,9 @@ impl<B: Backend> Operations<B> {
             storage_class: Some(StorageClass::from(class)),
             checksum_algorithm: view.upload.checksum.map(|(kind, _)| algorithm(kind)),
             checksum_type: view.upload.checksum.map(|(_, full_object)| checksum_type(full_object)),
-            ..ListPartsOutput::default()
+            abort_date,
+            abort_rule_id: abort_rule_id.flatten(),
+            request_charged: None,
         }))
     }
 }

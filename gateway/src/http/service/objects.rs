@@ -14,11 +14,11 @@ use crate::http::response::headers;
 use crate::http::response::xml::repeated;
 use crate::ops::copy::{Origin, Target};
 use crate::ops::delete::{self, Deleted, Deletion};
-use crate::ops::encryption::Encrypting;
 use crate::ops::encryption::asked::OF_SOURCE;
+use crate::ops::encryption::{Encrypting, by_default};
 use crate::ops::requester::Wants;
 use crate::ops::{Backend, OpError, actions, attributes, facts, retention};
-use crate::transfer::{AccessError, Destination, Wanted};
+use crate::transfer::{AccessError, Authorise as _, Destination, Wanted};
 use hyper::HeaderMap;
 use s3s::dto::{
     CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, DeleteObjectInput, DeleteObjectOutput,
@@ -111,9 +111,15 @@ impl<B: Backend> Operations<B> {
         let (mut deleted, mut failed, mut deletions) = (Vec::new(), Vec::new(), Vec::new());
         for name in names {
             match deletion(&name, bypass) {
+                Ok(_) if wants.who().is_anonymous() && !self.may_delete(&wants, &name) => {
+                    failed.push(failure(&name, AccessError::Denied.into()));
+                }
                 Ok(deletion) => deletions.push((deletion, name)),
                 Err(refusal) => failed.push(failure(&name, refusal)),
             }
+        }
+        if wants.who().is_anonymous() && deletions.is_empty() {
+            return Err(s3(AccessError::Denied));
         }
         let asked = deletions.iter().map(|(deletion, _)| deletion.clone()).collect();
         let outcomes = delete::many(&self.backend, &wants, asked).await;
@@ -161,8 +167,10 @@ impl<B: Backend> Operations<B> {
             }
         };
         let changes = replaces || replaces_tags || input.storage_class.is_some() || origin.version.is_some();
-        let changes = changes || asked.is_some();
-        if !changes && origin.key == key && origin.wants.bucket() == wants.bucket() {
+        let changes = changes || asked.is_some() || input.checksum_algorithm.is_some();
+        let is_in_place = origin.key == key && origin.wants.bucket() == wants.bucket();
+        // As in S3, the bucket's default encryption counts as if the request had asked for it.
+        if !changes && is_in_place && self.setting(&wants, by_default::DOCUMENT).await?.is_none() {
             let text = "This copy request is illegal because it is trying to copy an object to itself without changing \
                         the object's metadata, storage class, website redirect location or encryption attributes.";
             return Err(s3(errors::refusal(S3ErrorCode::InvalidRequest, text)));
@@ -186,7 +194,7 @@ impl<B: Backend> Operations<B> {
             // Locks and the storage class are never copied.
             let tags = if replaces_tags { of_copy.tags.clone() } else { beside.tags.clone() };
             let headers = attributes::join(headers, &Attributes { tags, ..of_copy });
-            let destination = Destination::Object { key, headers, precondition };
+            let destination = Destination::Object { key: key.clone(), headers, precondition };
             Ok(Target { destination, kept: vec![kind] })
         };
         let copied = self.copies.run(&self.backend, &origin, &wants, &encrypting, target).await;
@@ -210,7 +218,17 @@ impl<B: Backend> Operations<B> {
         };
         let mut headers = headers::transport(stored.transports);
         headers.extend(answered(encrypting.told()));
+        headers.extend(self.expiration_of(&wants, &key).await);
         Ok(S3Response::with_headers(output, headers))
+    }
+
+    /// Whether the cached policies allow a deletion. Unsigned requests are screened so, since each denial in
+    /// [`delete::many`] may query the metadata service.
+    fn may_delete(&self, wants: &Wants, name: &ObjectIdentifier) -> bool {
+        let actions = actions::of("DeleteObject", name.version_id.is_some()).unwrap_or_default();
+        let wants =
+            wants.asking(actions, Some(&name.key)).knowing(facts::of_version(name.version_id.as_deref()));
+        wants.check(&self.backend.config()).is_ok()
     }
 
     /// Who copies tags reads them there and writes them here.

@@ -59,9 +59,12 @@ impl<B: Backend> Operations<B> {
 
     /// The owner of a bucket, as answers name it.
     pub(super) fn owner_of(&self, bucket: &Bucket) -> Owner {
-        let config = self.backend.config();
-        let name = config.users.get(&bucket.owner).map_or("", |user| user.display_name.as_str());
-        owner(&bucket.owner, name)
+        self.user(&bucket.owner)
+    }
+
+    /// The user with this canonical id, as responses name it.
+    pub(super) fn user(&self, id: &str) -> Owner {
+        owner(id, self.backend.config().users.get(id).map_or("", |user| user.display_name.as_str()))
     }
 
     /// The URL of a request, without its query, as its sender wrote it. A proxy in front may speak TLS where this server does not.

@@ -1,4 +1,4 @@
-//! Bodies that do not come or go in HTTP: what a request with `x-amz-rdma-token` is served with.
+//! Bodies that do not come or go in HTTP: what a request with `x-amz-rdma-token`, or another vendor's header for it, is served with.
 //!
 //! Three operations have a data path by RDMA: GetObject, PutObject and UploadPart. Every other one ignores the header.
 //!
@@ -9,9 +9,12 @@ use crate::counters::TokenCounters;
 use crate::http::body::expected::Expected;
 use crate::http::body::payload::{Framing, RawBody};
 use crate::http::errors::{self, s3};
+use crate::http::request::normalize::as_sent;
+use crate::http::request::signature::RDMA_INFO;
 use crate::http::response::headers::{self, TRANSPORT, transport_over};
 use crate::ops::Backend;
 use crate::ops::encryption::Encrypting;
+use crate::ops::headers::USER;
 use crate::ops::requester::Wants;
 use crate::rdma::token::{Checks, DeliverError, TokenMemory, TokenRefusal};
 use crate::transfer::{Destination, Sink, Stored};
@@ -28,6 +31,9 @@ use tenfour_types::rdma_token::headers::{BYTES_TRANSFERRED, REPLY, TOKEN};
 /// Says why a body went over HTTP though the client named memory for it.
 const REASON: HeaderName = HeaderName::from_static("x-tenfour-rdma-reason");
 
+/// The descriptor of Dell's benchmark tool.
+const META_TOKEN: &str = "x-amz-meta-rdma-token";
+
 /// What carries a body.
 pub(super) enum Carrier {
     /// HTTP, as nothing else was asked for.
@@ -40,7 +46,26 @@ pub(super) enum Carrier {
 
 /// What a request asks for.
 pub(super) fn carrier(headers: &HeaderMap) -> S3Result<Carrier> {
-    let Some(value) = headers.get(TOKEN) else { return Ok(Carrier::Http) };
+    if let Some(value) = headers.get(TOKEN) {
+        return carrier_of(value);
+    }
+    let Some((name, value)) = foreign_descriptor(headers) else { return Ok(Carrier::Http) };
+    Ok(match carrier_of(value) {
+        Ok(carrier) if name == RDMA_INFO || name == META_TOKEN => carrier,
+        _ => Carrier::Declined(format!(
+            "The header {name} is not a supported RDMA descriptor: send the body over HTTP."
+        )),
+    })
+}
+
+/// Another vendor's RDMA header. Its clients ignore `x-amz-rdma-reply`, and take any success for a finished transfer.
+fn foreign_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderValue)> {
+    let is_rdma = |name: &str| name == META_TOKEN || name.contains("-rdma-") && !name.starts_with(USER);
+    let known = headers.iter().find(|(name, _)| *name == RDMA_INFO);
+    known.or_else(|| headers.iter().find(|(name, _)| is_rdma(name.as_str())))
+}
+
+fn carrier_of(value: &HeaderValue) -> S3Result<Carrier> {
     let invalid = |text: String| s3(TokenRefusal::Invalid(text));
     let text = value.to_str().map_err(|_| invalid("The descriptor is no text.".to_owned()))?;
     Ok(match text.parse().map_err(|error| invalid(format!("The RDMA token is not valid: {error}.")))? {
@@ -103,7 +128,7 @@ impl<B: Backend> Operations<B> {
         to: (Destination, &Encrypting),
         kept: &[ChecksumKind],
     ) -> S3Result<(Stored, HeaderMap)> {
-        let carrier = carrier(&request.headers)?;
+        let carrier = carrier(as_sent(request))?;
         let is_empty = request.extensions.get::<RawBody>().is_none_or(|body| body.payload().size == 0);
         let reason = match carrier {
             Carrier::Rdma(memory) if is_empty => {
@@ -139,10 +164,14 @@ impl<B: Backend> Operations<B> {
         &self,
         request: &S3Request<T>,
         wants: &Wants,
-        (to, encrypting): (Destination, &Encrypting),
+        (mut to, encrypting): (Destination, &Encrypting),
         (memory, kept): (TokenMemory, &[ChecksumKind]),
     ) -> S3Result<(Stored, HeaderMap)> {
         has_no_body(request)?;
+        if let Destination::Object { headers, .. } = &mut to {
+            // The descriptor grants access to the client's memory, so readers of the object must not get it.
+            headers.0.retain(|(name, _)| name != META_TOKEN);
+        }
         let expected = Expected::of(&request.headers).map_err(s3)?;
         if expected.awaits_trailer() {
             let text = "No trailer follows a body that goes by RDMA: send its checksum in an x-amz-checksum-* header.";
@@ -187,9 +216,19 @@ impl<B: Backend> Operations<B> {
         Ok(None)
     }
 
-    pub(super) fn declined(&self, headers: &mut HeaderMap, reason: &str) {
+    /// Prepares a GET that named memory to be served over HTTP instead, or fails if its client would not notice that.
+    pub(super) fn declined<T>(
+        &self,
+        request: &S3Request<T>,
+        headers: &mut HeaderMap,
+        reason: String,
+    ) -> S3Result<()> {
+        if !request.headers.contains_key(TOKEN) {
+            return Err(s3(self.counted(TokenRefusal::NotSupported(reason))));
+        }
         self.tokens.counters().declined.fetch_add(1, Ordering::Relaxed);
-        declined(headers, reason);
+        declined(headers, &reason);
+        Ok(())
     }
 
     fn counted(&self, refusal: impl Into<errors::Refusal>) -> errors::Refusal {

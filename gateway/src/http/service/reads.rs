@@ -1,24 +1,28 @@
 //! Objects: get and head.
 
+use super::encryption::answered;
 use super::operations::{Operations, header, wants};
 use super::rdma_body::{Carrier, carrier};
 use super::translate;
+use crate::http::body::expected::print;
 use crate::http::errors::{self, s3};
 use crate::http::query::Query;
+use crate::http::request::normalize::as_sent;
 use crate::http::response::headers::{Answer, Partial, transport};
 use crate::keys::CustomerKey;
-use crate::ops::Backend;
 use crate::ops::conditions::Conditions;
 use crate::ops::lifecycle::Subject;
 use crate::ops::reading::{Asked, Known, Opened};
-use crate::ops::requester::Requester;
+use crate::ops::requester::{Requester, Wants};
+use crate::ops::{Backend, checksum, reading};
 use crate::transfer::{ReadError, Reading, Sink, Wanted};
 use bytes::Bytes;
 use http_body_util::StreamBody;
-use hyper::Uri;
 use hyper::body::Frame;
+use hyper::{HeaderMap, Uri};
 use s3s::dto::{GetObjectInput, GetObjectOutput, HeadObjectInput, HeadObjectOutput, Range, StreamingBlob};
 use s3s::{Body, S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
+use tenfour_types::ObjectKey;
 
 /// Headers of the answer that a query may replace.
 const REPLACEABLE: [(&str, &str); 6] = [
@@ -71,7 +75,7 @@ impl<B: Backend> Operations<B> {
         let customer = self.key_to_read(&request)?;
         let version = input.version_id.as_ref();
         let asked = asked(&request, input.range, input.part_number, version, conditions, customer)?;
-        let carrier = carrier(&request.headers)?;
+        let carrier = carrier(as_sent(&request))?;
         let (wanted, reading) = opened(asked.get(&self.backend, &wants, &key).await.map_err(s3)?)?;
         let Reading { manifest, attributes, version_id, parts, range, transports, mut body } = reading;
         let answer = Answer {
@@ -85,6 +89,9 @@ impl<B: Backend> Operations<B> {
             customer: asked.key.as_ref(),
         };
         let mut headers = answer.headers();
+        if answer.checksums && matches!(wanted, Wanted::Part(_)) {
+            headers.extend(self.part_checksum(&wants, &key, &answer).await?);
+        }
         let subject = Subject::new(&input.key, manifest.size, &attributes, manifest.modified_ms);
         self.tell_expiration(&mut headers, &wants, asked.version, &subject);
         headers.extend(transport(transports));
@@ -102,7 +109,7 @@ impl<B: Backend> Operations<B> {
             Carrier::Http => (None, false),
         };
         if let Some(reason) = declined {
-            self.declined(&mut headers, &reason);
+            self.declined(&request, &mut headers, reason)?;
         }
         let is_empty = is_delivered || range.0 == range.1;
         let blob = if is_empty { StreamingBlob::from(Body::empty()) } else { begun(body).await? };
@@ -151,6 +158,9 @@ impl<B: Backend> Operations<B> {
         };
         let is_partial = range.is_some();
         let mut headers = answer.headers();
+        if answer.checksums && matches!(wanted, Wanted::Part(_)) {
+            headers.extend(self.part_checksum(&wants, &key, &answer).await?);
+        }
         let subject = Subject::new(&input.key, manifest.size, &attributes, manifest.modified_ms);
         self.tell_expiration(&mut headers, &wants, asked.version, &subject);
         let mut response = S3Response::with_headers(HeadObjectOutput::default(), headers);
@@ -158,6 +168,29 @@ impl<B: Backend> Operations<B> {
             response.extensions.insert(Partial);
         }
         Ok(response)
+    }
+
+    /// The checksum headers of one part of an object with a composite checksum. The manifest of such a read lists only that part.
+    async fn part_checksum(
+        &self,
+        wants: &Wants,
+        key: &ObjectKey,
+        answer: &Answer<'_>,
+    ) -> S3Result<HeaderMap> {
+        let Answer { manifest, attributes, .. } = answer;
+        let composite = manifest.checksums.iter().find(|checksum| checksum.parts.is_some());
+        let (Some(composite), tenfour_types::Body::Parts { parts, .. }) = (composite, &manifest.body) else {
+            return Ok(HeaderMap::new());
+        };
+        let after = parts.first().map_or(0, |part| part.number.saturating_sub(1));
+        let page =
+            reading::parts(&self.backend, wants, key, (manifest.version, attributes.id), after, 1).await;
+        let checksums = page.map_err(s3)?.parts.into_iter().flat_map(|part| part.checksums);
+        let of_kind = checksums.filter(|checksum| checksum.kind == composite.kind);
+        let headers = of_kind.flat_map(|sum| {
+            [(checksum::header(sum.kind), print(&sum)), ("x-amz-checksum-type", "COMPOSITE".to_owned())]
+        });
+        Ok(answered(headers.collect()))
     }
 }
 

@@ -200,7 +200,7 @@ fn lock(given: ObjectLockConfiguration) -> Result<ObjectLock, Refusal> {
         (None, Some(years)) => (years, YEARS_MAX, true),
         _ => return Err(malformed()),
     };
-    let refused = |text: String| Err(errors::refusal(S3ErrorCode::InvalidArgument, text));
+    let refused = |text: String| Err(custom("InvalidRetentionPeriod", 400, text));
     match u32::try_from(count) {
         Err(_) | Ok(0) => refused("Default retention period must be a positive integer value.".to_owned()),
         Ok(_) if count > most => {

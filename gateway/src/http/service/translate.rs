@@ -220,8 +220,12 @@ impl ChecksumFields {
         for (kind, text) in fields {
             let Some(text) = text else { continue };
             let value = text.split_once('-').map_or(text.as_str(), |(value, _)| value);
-            let refused =
-                || invalid(format!("The value of the {} checksum is invalid.", checksum::name(kind)));
+            let refused = || {
+                errors::refusal(
+                    S3ErrorCode::BadDigest,
+                    format!("The value of the {} checksum is invalid.", checksum::name(kind)),
+                )
+            };
             read.push(parse(kind, value.as_bytes()).ok_or_else(refused)?);
         }
         Ok(read)
@@ -235,6 +239,16 @@ pub fn checksum_type(full_object: bool) -> dto::ChecksumType {
     } else {
         dto::ChecksumType::COMPOSITE
     })
+}
+
+/// The checksum type of a listed object. Index entries do not record it, so it is unknown for CRC32 and CRC32C of multipart uploads.
+pub fn listed_checksum_type(etag: ETag, kinds: &[ChecksumKind]) -> Option<dto::ChecksumType> {
+    match kinds.first()? {
+        _ if etag.parts.is_none() => Some(checksum_type(true)),
+        ChecksumKind::Crc64Nvme => Some(checksum_type(true)),
+        ChecksumKind::Sha1 | ChecksumKind::Sha256 => Some(checksum_type(false)),
+        ChecksumKind::Crc32 | ChecksumKind::Crc32c => None,
+    }
 }
 
 /// The name of a kind as XML has it.

@@ -14,10 +14,10 @@ use crate::http::response::xml::repeated;
 use crate::ops::conditions::parse_etag;
 use crate::ops::copy::{Origin, Target};
 use crate::ops::encryption::asked::{BUCKET_KEY, KEY_ID, METHOD, OF_SOURCE};
-use crate::ops::encryption::{Encrypting, told};
-use crate::ops::requester::Wants;
+use crate::ops::encryption::{Encrypting, tells_checksums, told};
+use crate::ops::requester::{Visitor, Wants};
 use crate::ops::upload::{self, Completed, Completion, Named};
-use crate::ops::{Backend, OpError, retention};
+use crate::ops::{Backend, OpError, now_ms, retention};
 use crate::transfer::{Destination, Wanted};
 use s3s::dto::{
     AbortMultipartUploadInput, AbortMultipartUploadOutput, CompleteMultipartUploadInput,
@@ -28,7 +28,7 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use std::time::Duration;
 use tenfour_metadata::api::UploadView;
-use tenfour_types::{Attributes, Manifest, ObjectKey, Scaled, UploadId};
+use tenfour_types::{Attributes, Manifest, ObjectKey, Scaled, UploadId, VersionRef};
 
 /// A completion that takes longer than this is answered at once with a body that is kept alive until it is done; its error,
 /// if any, then stands in that body, as S3 has it.
@@ -52,7 +52,7 @@ impl<B: Backend> Operations<B> {
             announced(input.checksum_algorithm.as_ref(), input.checksum_type.as_ref()).map_err(s3)?;
         let created = upload::create(&self.backend, &wants, &key, headers, &encrypting, checksum).await;
         let id = created.map_err(s3)?;
-        let (abort_date, abort_rule_id) = self.abort_of_new(&wants, &key).unzip();
+        let (abort_date, abort_rule_id) = self.abort_of(&wants, &key, now_ms()).unzip();
         let output = CreateMultipartUploadOutput {
             bucket: Some(input.bucket),
             key: repeated(&input.key),
@@ -166,11 +166,18 @@ impl<B: Backend> Operations<B> {
         let key = translate::key(&input.key).map_err(s3)?;
         let id = translate::upload(&input.upload_id).map_err(s3)?;
         let completion = completion(&input)?;
-        let backend = self.backend.clone();
+        let this = self.clone();
         let mut completing = Box::pin(async move {
-            let done = upload::complete(&backend, &wants, &key, id, &completion).await.map_err(s3)?;
+            let mut done =
+                upload::complete(&this.backend, &wants, &key, id, &completion).await.map_err(s3)?;
+            if done.checksum.is_none() {
+                this.recall(&wants, &key, &mut done).await;
+            }
+            let expiration = this.expiration_of(&wants, &key).await;
+            let expiration =
+                expiration.values().next().and_then(|value| value.to_str().ok()).map(str::to_owned);
             let output = answer(input.bucket, &input.key, &done);
-            Ok(CompleteMultipartUploadOutput { location: Some(location), ..output })
+            Ok(CompleteMultipartUploadOutput { location: Some(location), expiration, ..output })
         });
         match tokio::time::timeout(ANSWER_WITHIN.scaled(), &mut completing).await {
             Ok(done) => done.map(S3Response::new),
@@ -183,6 +190,18 @@ impl<B: Backend> Operations<B> {
         }
     }
 
+    /// Fills in the result of a repeated completion from the object, since the upload is gone.
+    async fn recall(&self, wants: &Wants, key: &ObjectKey, done: &mut Completed) {
+        let version = done.version_id.map(VersionRef::Id);
+        let found = self.backend.get(&Visitor(wants), key, version, Wanted::Head).await;
+        if let Some(found) = found.ok().filter(|found| found.manifest.etag == done.etag) {
+            done.encryption = found.attributes.encryption;
+            if tells_checksums(&self.backend, wants, done.encryption.as_deref()) {
+                done.checksum = found.manifest.checksums.first().cloned();
+            }
+        }
+    }
+
     pub(super) async fn on_abort_multipart_upload(
         &self,
         request: S3Request<AbortMultipartUploadInput>,
@@ -190,6 +209,11 @@ impl<B: Backend> Operations<B> {
         let wants = wants(&request, &request.input.bucket)?;
         let key = translate::key(&request.input.key).map_err(s3)?;
         let upload = translate::upload(&request.input.upload_id).map_err(s3)?;
+        if let Some(initiated) = request.input.if_match_initiated_time.map(translate::modified)
+            && self.upload(&wants, &key, upload).await?.created_ms / 1000 != initiated
+        {
+            return Err(s3(OpError::PreconditionFailed));
+        }
         upload::abort(&self.backend, &wants, &key, upload).await.map_err(s3)?;
         Ok(S3Response::new(AbortMultipartUploadOutput::default()))
     }

@@ -158,6 +158,7 @@ impl<B: Backend> Operations<B> {
             last_modified: object.last_modified,
             storage_class: object.storage_class.map(|class| class.as_str().to_owned().into()),
             checksum_algorithm: object.checksum_algorithm,
+            checksum_type: object.checksum_type,
             owner: object.owner,
             ..ObjectVersion::default()
         };
@@ -190,6 +191,7 @@ fn version_of(entry: VersionEntry, writing: Writing, owner: &Owner) -> ObjectVer
         e_tag: Some(etag(tag)),
         last_modified: Some(timestamp(modified_ms)),
         storage_class: Some(ObjectVersionStorageClass::from(class)),
+        checksum_type: translate::listed_checksum_type(tag, &checksums),
         checksum_algorithm: some(checksums.into_iter().map(algorithm).collect()),
         owner: Some(owner.clone()),
         ..ObjectVersion::default()

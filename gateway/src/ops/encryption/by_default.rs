@@ -2,10 +2,15 @@
 
 use crate::keys::Asked;
 use serde::{Deserialize, Serialize};
+use tenfour_metadata::api::Config;
 use tenfour_metadata::api::cluster::BucketSettings;
+use tenfour_types::{BucketName, Level};
 
 /// The document of a bucket that says so.
 pub const DOCUMENT: &str = "encryption";
+
+/// From this level on, every gateway enforces [`Rule::blocks_customer_keys`].
+pub const BLOCKED_TYPES: Level = Level(4);
 
 /// The default of a bucket; by itself SSE-S3.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +22,9 @@ pub struct Rule {
     pub key_id: Option<String>,
     /// As clients set it and are told it.
     pub bucket_key: bool,
+    /// Whether writes with SSE-C are denied; `None` if the configuration has no `BlockedEncryptionTypes`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub blocks_customer_keys: Option<bool>,
 }
 
 /// What a bucket's document says.
@@ -28,6 +36,11 @@ impl Rule {
         let text = settings.documents.get(DOCUMENT)?;
         let read = || Known(Some(serde_json::from_str(text).unwrap_or_default()));
         settings.memo.of(read).0.clone()
+    }
+
+    /// The same, by the bucket's name.
+    pub fn of_bucket(config: &Config, bucket: &BucketName) -> Option<Self> {
+        Self::of(&config.settings_of(config.buckets.get(bucket)?.id))
     }
 
     /// As a bucket keeps it.
@@ -54,7 +67,7 @@ mod tests {
             let documents = [(DOCUMENT.to_owned(), text.to_owned())].into_iter().collect();
             Rule::of(&BucketSettings { documents, ..BucketSettings::default() })
         };
-        let rule = Rule { is_kms: true, key_id: Some("k".into()), bucket_key: true };
+        let rule = Rule { is_kms: true, key_id: Some("k".into()), bucket_key: true, ..Rule::default() };
         assert_eq!(with(&rule.to_text()), Some(rule));
         assert_eq!(with("odd"), Some(Rule::default()));
         assert_eq!(Rule::of(&BucketSettings::default()), None);

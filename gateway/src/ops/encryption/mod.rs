@@ -18,7 +18,7 @@ use super::refusal::Refusal;
 use super::requester::Wants;
 use super::{Backend, OpError};
 use crate::keys::{Asked, CustomerKey, KeyError};
-use crate::transfer::{Authorise, Destination, Reading, Sink as _, Source, Stored, WriteError};
+use crate::transfer::{AccessError, Authorise, Destination, Reading, Sink as _, Source, Stored, WriteError};
 use by_default::Rule;
 use permission::KeyUse;
 use sealed::{Sealed, Unchanged};
@@ -71,10 +71,10 @@ impl Encrypting {
     ) -> Result<Self, OpError> {
         let config = backend.config();
         let (asked, followed) = match asked {
+            Some(asked @ Asked::Customer(_)) => (asked, Some(admit_customer_key(backend, bucket).await?)),
             Some(asked) => (asked, None),
             None => {
-                let rule =
-                    config.buckets.get(bucket).and_then(|bucket| Rule::of(&config.settings_of(bucket.id)));
+                let rule = Rule::of_bucket(&config, bucket);
                 match rule.clone().or_else(|| of_cluster(backend)) {
                     Some(default) => (default.asked(), Some(rule)),
                     None => return Ok(Self { followed: Some(None), ..Self::default() }),
@@ -106,6 +106,9 @@ impl Encrypting {
                 ),
             };
         };
+        if encryption.kind == EncryptionKind::Customer {
+            admit_customer_key(backend, wants.bucket()).await?;
+        }
         const OTHERS: &str = "The provided encryption parameters did not match the ones used originally.";
         match backend.keys().open(&backend.config(), &encryption, customer.as_ref()).await {
             _ if customer.is_some() && encryption.kind != EncryptionKind::Customer => refused(OTHERS),
@@ -174,6 +177,17 @@ impl Encrypting {
         let stored = backend.put(&who, to, &mut Sealed { source, with }).await;
         stored.map_err(|error| if who.has_changed() { WriteError::EncryptionChanged } else { error })
     }
+}
+
+/// Denies a write with SSE-C if the bucket blocks that. Returns the rule that allowed it.
+async fn admit_customer_key<B: Backend>(backend: &B, bucket: &BucketName) -> Result<Option<Rule>, OpError> {
+    let blocks =
+        |rule: &Option<Rule>| rule.as_ref().is_some_and(|rule| rule.blocks_customer_keys == Some(true));
+    let mut rule = Rule::of_bucket(&backend.config(), bucket);
+    if blocks(&rule) {
+        rule = Rule::of_bucket(&*backend.refresh_config().await?, bucket);
+    }
+    if blocks(&rule) { Err(AccessError::Denied.into()) } else { Ok(rule) }
 }
 
 /// How everything is encrypted that nobody says anything of; not before the whole cluster can read it.

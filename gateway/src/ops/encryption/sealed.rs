@@ -20,6 +20,10 @@ impl<S: Source> Source for Sealed<'_, S> {
         self.source.size()
     }
 
+    fn is_size_exact(&self) -> bool {
+        self.source.is_size_exact()
+    }
+
     fn ready(&mut self) -> impl Future<Output = Result<(), SourceError>> + Send {
         self.source.ready()
     }

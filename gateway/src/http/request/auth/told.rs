@@ -1,7 +1,8 @@
 //! What a request over HTTP says of itself, as conditions of policies ask for it.
 
 use crate::http::query::Query;
-use crate::http::request::headers::{joined, take_moved};
+use crate::http::request::headers::joined;
+use crate::http::request::hoisted::take_moved;
 use crate::http::request::signature::SignatureKind;
 use crate::ops::attributes::is_attribute;
 use crate::ops::facts::of_headers;

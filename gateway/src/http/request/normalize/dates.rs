@@ -5,17 +5,19 @@ use crate::http::response::headers::http_date;
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 use s3s::dto::{Timestamp, TimestampFormat};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc2822;
+use time::format_description::well_known::{Iso8601, Rfc2822, Rfc3339};
+use time::{OffsetDateTime, PrimitiveDateTime};
 
 /// Where such dates stand, and whether what is no date means nothing there (RFC 9110, section 13.1.3). A copy is not made on a condition that
 /// nobody understood.
-const DATES: [(&str, bool); 5] = [
+const DATES: [(&str, bool); 7] = [
     ("expires", true),
     ("if-modified-since", true),
     ("if-unmodified-since", true),
     ("x-amz-copy-source-if-modified-since", false),
     ("x-amz-copy-source-if-unmodified-since", false),
+    ("x-amz-if-match-initiated-time", false),
+    ("x-amz-if-match-last-modified-time", false),
 ];
 
 /// What to put in the place of those that the library would refuse; nothing, for what means nothing.
@@ -35,11 +37,38 @@ pub fn changes(headers: &HeaderMap) -> Vec<(HeaderName, Option<HeaderValue>)> {
 
 /// The date as HTTP has it, to the second.
 pub fn rewritten(text: &str) -> Option<String> {
-    let (second, rest) = text.split_once('.').unwrap_or((text, ""));
+    Some(http_date(u64::try_from(parse(text)?.unix_timestamp()).ok()?.saturating_mul(1000)))
+}
+
+/// The date in RFC 3339 format, if `text` is in another one.
+pub fn rfc3339(text: &str) -> Option<String> {
+    OffsetDateTime::parse(text, &Rfc3339).err().and_then(|_| parse(text)?.format(&Rfc3339).ok())
+}
+
+/// Parses a date in any format that clients send.
+pub fn parse(text: &str) -> Option<OffsetDateTime> {
+    let http = text.trim().replace(" UTC", " GMT");
+    let (second, rest) = http.split_once('.').unwrap_or((&http, ""));
     let zone = rest.trim_start_matches(|digit: char| digit.is_ascii_digit());
     let parsed = |text: &str| OffsetDateTime::parse(text, &Rfc2822).ok();
-    let date = parsed(&format!("{second}{zone}")).or_else(|| parsed(&renewed(text)?))?;
-    Some(http_date(u64::try_from(date.unix_timestamp()).ok()?.saturating_mul(1000)))
+    parsed(&format!("{second}{zone}")).or_else(|| parsed(&renewed(&http)?)).or_else(|| parse_iso(text))
+}
+
+/// Parses ISO 8601, basic or extended. The time defaults to midnight, and the zone to UTC.
+pub fn parse_iso(text: &str) -> Option<OffsetDateTime> {
+    let mut text = text.trim().to_owned();
+    match text.as_bytes() {
+        [_, _, _, _, b'-', _, _, b'-', _, _] => text.push_str("T00:00:00"),
+        // strftime's `%z` has no colon, even after a time that has some.
+        [.., b'+' | b'-', b'0'..=b'9', b'0'..=b'9', b'0'..=b'9', b'0'..=b'9'] if text.contains(':') => {
+            text.insert(text.len() - 2, ':');
+        }
+        _ => {}
+    }
+    let zoned = OffsetDateTime::parse(&text, &Iso8601::DEFAULT);
+    zoned
+        .or_else(|_| PrimitiveDateTime::parse(&text, &Iso8601::DEFAULT).map(PrimitiveDateTime::assume_utc))
+        .ok()
 }
 
 /// A date in an older form of HTTP, in the order of today's.

@@ -38,6 +38,10 @@ const SUBRESOURCES: [&str; 16] = [
 #[derive(Clone)]
 pub struct BucketTags(pub String);
 
+/// The content of `<BlockedEncryptionTypes>`, an element that s3s does not know.
+#[derive(Clone)]
+pub struct BlockedEncryptionTypes(pub String);
+
 /// Whether a body that is not an object's bytes is a document of an operation that is there: keys to delete, a list of parts, the
 /// configuration of a bucket.
 pub fn is_document(parts: &Parts) -> bool {
@@ -71,7 +75,21 @@ pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
     if let Some(tags) = bucket_tags(&document) {
         request.extensions.insert(tags);
     }
+    if let Some((rest, blocked)) = split_blocked_types(&document) {
+        request.extensions.insert(blocked);
+        return Ok(rest.into());
+    }
     Ok(document.into())
+}
+
+/// An encryption configuration without its blocked types, and these.
+fn split_blocked_types(document: &[u8]) -> Option<(String, BlockedEncryptionTypes)> {
+    let text = std::str::from_utf8(document)
+        .ok()
+        .filter(|text| text.starts_with("<ServerSideEncryptionConfiguration>"))?;
+    let (before, rest) = text.split_once("<BlockedEncryptionTypes>")?;
+    let (blocked, after) = rest.rsplit_once("</BlockedEncryptionTypes>")?;
+    Some(([before, after].concat(), BlockedEncryptionTypes(blocked.to_owned())))
 }
 
 /// Those in the configuration of a new bucket.

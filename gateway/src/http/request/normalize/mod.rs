@@ -2,6 +2,7 @@
 //!
 //! - A `Range` that means nothing: malformed, reversed, several ranges, another unit. RFC 9110 (section 14.2) and S3 answer with the whole
 //!   object.
+//! - Empty `x-amz-*` headers, which mean nothing, and other spellings of values (the tables below).
 //! - Dates that are written otherwise ([`dates`]).
 //! - Documents that S3 reads otherwise ([`xml`]).
 //! - The source of a copy with a plus for a space ([`copy_source`]).
@@ -12,13 +13,14 @@
 //! user so: nothing that a client sends gets into a request's extensions.
 
 mod copy_source;
-mod dates;
+pub mod dates;
 pub mod document;
 pub mod xml;
 
 use crate::http::errors::{self, s3};
 use crate::http::query::{percent_decode, percent_encode};
-use crate::ops::headers::is_kept;
+use crate::ops::attributes::LOCK_UNTIL;
+use crate::ops::headers::{USER, is_kept};
 use crate::ops::requester::Requester;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue, RANGE};
 use hyper::http::{Extensions, request};
@@ -30,8 +32,58 @@ use s3s::{Body, S3ErrorCode, S3Request, S3Response, S3Result};
 
 /// The date that [`dates`] cares for.
 const EXPIRES_HEADER: &str = "expires";
-/// The date in a query that the library reads.
-const EXPIRES: &str = "response-expires";
+
+/// Returns the canonical spelling of a value, or `None` to leave it. An empty result removes a query parameter.
+type Rewrite = fn(&str) -> Option<String>;
+
+const HEADERS: [(&str, Rewrite); 4] = [
+    (LOCK_UNTIL, dates::rfc3339),
+    ("x-amz-bucket-object-lock-enabled", lower_case),
+    ("x-amz-bypass-governance-retention", lower_case),
+    ("x-amz-server-side-encryption-bucket-key-enabled", lower_case),
+];
+
+const PARAMETERS: [(&str, Rewrite); 8] = [
+    ("encoding-type", remove_if_empty),
+    ("fetch-owner", |value| remove_if_empty(value).or_else(|| lower_case(value))),
+    ("max-buckets", remove_if_empty),
+    ("max-keys", remove_if_empty),
+    ("max-parts", remove_if_empty),
+    ("max-uploads", remove_if_empty),
+    ("part-number-marker", remove_if_empty),
+    ("response-expires", dates::rewritten),
+];
+
+fn lower_case(value: &str) -> Option<String> {
+    Some(value.to_ascii_lowercase()).filter(|lower| lower != value)
+}
+
+fn remove_if_empty(value: &str) -> Option<String> {
+    value.is_empty().then(String::new)
+}
+
+/// Whether an `x-amz-*` header counts even without a value. Metadata may be empty, and without the others a PUT would store an empty object.
+pub fn keeps_empty_value(name: &str) -> bool {
+    name.starts_with(USER) || name == "x-amz-copy-source" || name.contains("rdma")
+}
+
+/// The headers as operations and policies read them; `None` if that is how they were sent.
+pub fn canonical(headers: &HeaderMap) -> Option<HeaderMap> {
+    // `Some(None)` removes the header.
+    let change = |name: &HeaderName, value: &HeaderValue| {
+        let name = name.as_str();
+        if value.is_empty() {
+            return (name.starts_with("x-amz-") && !keeps_empty_value(name)).then_some(None);
+        }
+        let (_, rewrite) = HEADERS.iter().find(|(known, _)| *known == name)?;
+        HeaderValue::try_from(rewrite(value.to_str().ok()?)?).ok().map(Some)
+    };
+    headers.iter().find_map(|(name, value)| change(name, value))?;
+    let changed = |(name, value): (&HeaderName, &HeaderValue)| {
+        Some((name.clone(), change(name, value).unwrap_or_else(|| Some(value.clone()))?))
+    };
+    Some(headers.iter().filter_map(changed).collect())
+}
 
 /// Marks such a request.
 #[derive(Clone)]
@@ -42,7 +94,7 @@ struct Changes {
     has_document: bool,
 }
 
-/// The headers as the client sent them: an object keeps these, whatever the library makes of them.
+/// The [`canonical`] headers: an object keeps these, whatever the library makes of them.
 #[derive(Clone)]
 struct AsSent(HeaderMap);
 
@@ -55,9 +107,9 @@ pub fn mark(parts: &mut request::Parts, has_document: bool) {
     if is_read && is_meaningless(&parts.headers) {
         headers.push((RANGE, None));
     }
-    let has_date =
-        is_read && parts.uri.query().is_some_and(|query| query.split('&').any(|pair| dated(pair).is_some()));
-    if has_document || has_date || !headers.is_empty() {
+    let has_parameter = is_read
+        && parts.uri.query().is_some_and(|query| query.split('&').any(|pair| rewritten(pair).is_some()));
+    if has_document || has_parameter || !headers.is_empty() || canonical(&parts.headers).is_some() {
         parts.extensions.insert(Changes { headers, has_document });
     }
 }
@@ -118,13 +170,14 @@ impl S3Route for Normalized {
         } else {
             std::mem::take(&mut request.input)
         };
+        let sent = canonical(&request.headers).unwrap_or(request.headers);
         let mut again = Request::new(body);
         *again.method_mut() = request.method;
         *again.uri_mut() = unsigned(&request.uri).ok_or_else(|| internal("no URI is left"))?;
-        *again.headers_mut() = changed(request.headers.clone(), changes.headers);
+        *again.headers_mut() = changed(sent.clone(), changes.headers);
         *again.extensions_mut() = request.extensions;
         again.extensions_mut().insert(requester);
-        again.extensions_mut().insert(AsSent(request.headers));
+        again.extensions_mut().insert(AsSent(sent));
         let response = self.0.call(again).await.map_err(|_| internal("the answer could not be made"))?;
         let (parts, body) = response.into_parts();
         let mut response = S3Response::with_headers(body, parts.headers);
@@ -144,18 +197,18 @@ fn changed(mut headers: HeaderMap, changes: Vec<(HeaderName, Option<HeaderValue>
     headers
 }
 
-/// What a query has for a date that is written otherwise than the library wants it.
-fn dated(pair: &str) -> Option<String> {
-    let (name, value) = pair.split_once('=')?;
-    if percent_decode(name, true)? != EXPIRES {
-        return None;
-    }
+/// The replacement for a `name=value` pair of a query that s3s would reject; empty to remove it.
+fn rewritten(pair: &str) -> Option<String> {
+    let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+    let (_, rewrite) = PARAMETERS.iter().find(|(known, _)| *known == name)?;
     let value = percent_decode(value, true)?;
-    let date = dates::rewritten(&value)?;
-    (date != value).then(|| format!("{EXPIRES}={}", percent_encode(&date)))
+    match rewrite(&value)? {
+        new if new.is_empty() => Some(new),
+        new => (new != value).then(|| format!("{name}={}", percent_encode(&new))),
+    }
 }
 
-/// The URI without a signature, and with its date as the library wants it.
+/// The URI without a signature, and with its parameters as the library wants it.
 pub fn unsigned(uri: &Uri) -> Option<Uri> {
     let is_signature = |pair: &&str| {
         let name = pair.split('=').next().unwrap_or_default();
@@ -164,7 +217,7 @@ pub fn unsigned(uri: &Uri) -> Option<Uri> {
     };
     let query = uri.query().unwrap_or_default();
     let kept = query.split('&').filter(|pair| !pair.is_empty() && !is_signature(pair));
-    let kept: Vec<String> = kept.map(|pair| dated(pair).unwrap_or_else(|| pair.to_owned())).collect();
+    let kept: Vec<String> = kept.map(|pair| rewritten(pair).unwrap_or_else(|| pair.to_owned())).collect();
     format!("{}?{}", uri.path(), kept.join("&")).parse().ok()
 }
 

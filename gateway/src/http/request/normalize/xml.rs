@@ -3,7 +3,9 @@
 //! Lenient where there is one meaning only: characters that XML 1.0 excludes are taken, raw and as references, since keys have them and clients
 //! send them; a byte order mark and UTF-16 are; and whitespace around numbers, flags and ETags. What has no certain meaning is refused.
 
+use super::dates;
 use crate::http::errors::{self, Refusal};
+use crate::http::request::unsupported;
 use crate::ops::transient::TransientKind;
 use bytes::Bytes;
 use quick_xml::escape::{minimal_escape, resolve_xml_entity};
@@ -15,8 +17,19 @@ use std::fmt::Display;
 
 /// A document may become so long, bytes: an `&` in CDATA becomes five.
 const WRITTEN_BYTES_MAX: usize = 8 << 20;
-/// How SDKs of old call the list of parts, and how the library does.
-const PARTS: (&str, &str) = ("CompletedMultipartUpload", "CompleteMultipartUpload");
+/// Root elements that older SDKs name after the type or the parameter, and the names that s3s expects.
+const ROOTS: [(&str, &str); 10] = [
+    ("BucketLifecycleConfiguration", "LifecycleConfiguration"),
+    ("BucketVersioningConfiguration", "VersioningConfiguration"),
+    ("CompleteMultipartUploadRequest", "CompleteMultipartUpload"),
+    ("CompletedMultipartUpload", "CompleteMultipartUpload"),
+    ("CreateBucketConstraint", "CreateBucketConfiguration"),
+    ("DeleteObjects", "Delete"),
+    ("MultipartUpload", "CompleteMultipartUpload"),
+    ("NotificationConfigurationDeprecated", "NotificationConfiguration"),
+    ("ObjectLockLegalHold", "LegalHold"),
+    ("ObjectLockRetention", "Retention"),
+];
 
 /// The document as the library reads it.
 pub fn plain(xml: &[u8]) -> Result<Bytes, Refusal> {
@@ -88,13 +101,14 @@ impl Document {
             return Err(malformed("it has more than one root"));
         }
         self.write_text()?;
-        self.write(Event::Start(BytesStart::new(name(tag.local_name().as_ref())?)))?;
+        self.write(Event::Start(BytesStart::new(name(tag.local_name().as_ref(), self.depth == 0)?)))?;
         (self.depth, self.is_leaf) = (self.depth + 1, true);
         Ok(())
     }
 
     fn close(&mut self, tag: &[u8]) -> Result<(), Refusal> {
-        let name = name(tag)?;
+        let name = name(tag, self.depth == 1)?;
+        unsupported::check_element(&name, &self.text)?;
         if self.is_leaf {
             self.text = value(&name, std::mem::take(&mut self.text))?;
         }
@@ -140,12 +154,13 @@ impl Document {
 }
 
 /// The name as the library knows it.
-fn name(local: &[u8]) -> Result<String, Refusal> {
+fn name(local: &[u8], is_root: bool) -> Result<String, Refusal> {
     let name = std::str::from_utf8(local).map_err(malformed)?;
     if name.is_empty() || !name.chars().all(|letter| letter.is_alphanumeric() || "-_.".contains(letter)) {
         return Err(malformed(format!("{name:?} is no name of an element")));
     }
-    Ok(if name == PARTS.0 { PARTS.1 } else { name }.to_owned())
+    let renamed = ROOTS.iter().find(|(old, _)| is_root && *old == name);
+    Ok(renamed.map_or(name, |(_, new)| *new).to_owned())
 }
 
 /// The content of an element that has no others, as the library wants it. Only names may begin or end with a space.
@@ -153,17 +168,34 @@ fn value(name: &str, text: String) -> Result<String, Refusal> {
     let token = text.trim();
     let refused = |what: &str| Err(malformed(format!("{token:?} in <{name}> is {what}")));
     match name {
-        "Quiet" => match token.to_ascii_lowercase().as_str() {
+        "Quiet"
+        | "BucketKeyEnabled"
+        | "ExpiredObjectDeleteMarker"
+        | "BlockPublicAcls"
+        | "IgnorePublicAcls"
+        | "BlockPublicPolicy"
+        | "RestrictPublicBuckets" => match token.to_ascii_lowercase().as_str() {
             "true" | "1" => Ok("true".to_owned()),
             "false" | "0" => Ok("false".to_owned()),
             _ => refused("neither true nor false"),
         },
         // The library takes the digits at the beginning for the number.
-        "PartNumber" | "Size" | "Days" | "Years" => match token.parse::<i64>() {
+        "PartNumber"
+        | "Size"
+        | "Days"
+        | "Years"
+        | "NoncurrentDays"
+        | "NewerNoncurrentVersions"
+        | "DaysAfterInitiation"
+        | "ObjectSizeGreaterThan"
+        | "ObjectSizeLessThan"
+        | "MaxAgeSeconds" => match token.trim_matches('"').parse::<i64>() {
             Ok(number) => Ok(number.to_string()),
             Err(_) => refused("not a number"),
         },
-        "ETag" | "VersionId" | "LocationConstraint" | "LastModifiedTime" | "RetainUntilDate" | "Mode"
+        "Date" | "RetainUntilDate" => Ok(dates::rfc3339(token).unwrap_or_else(|| token.to_owned())),
+        "LastModifiedTime" => Ok(dates::rewritten(token).unwrap_or_else(|| token.to_owned())),
+        "ETag" | "VersionId" | "LocationConstraint" | "EncryptionType" | "SSEAlgorithm" | "Mode"
         | "Status" | "ObjectLockEnabled" | "Payer" | "ObjectOwnership" => Ok(token.to_owned()),
         _ => match name.strip_prefix("Checksum") {
             Some(kind) if TransientKind::parse(kind).is_some() => Err(errors::refusal(

@@ -148,6 +148,23 @@ mod ethernet {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the card's stand-in, which other tests start"]
+    async fn descriptors_in_dell_s_headers_are_served() {
+        let world = start(TokenConfig::default()).await;
+        for header in ["x-rdma-info", "x-amz-meta-rdma-token"] {
+            let (from, into) = (Client::with(header.as_bytes()), Client::with(&vec![0; header.len()]));
+            let put = Call::new("PUT", "/photos/k", ALICE).header("content-length", "0");
+            is_served(&ok(put.header(header, &from.token), &world).await, "200", header.len());
+            let got = ok(Call::new("GET", "/photos/k", ALICE).header(header, &into.token), &world).await;
+            assert_eq!(into.memory(), header.as_bytes());
+            assert!(!got.headers.contains_key(header), "the descriptor must not be stored");
+            from.end();
+            into.end();
+        }
+        world.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs the card's stand-in, which other tests start"]
     async fn objects_of_every_size_go_both_ways() {
         let world = start(TokenConfig::default()).await;
         objects_go_both_ways(&world, &[1, 4096, 300_000, (1 << 20) + 1, 11 << 20]).await;

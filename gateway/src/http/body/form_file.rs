@@ -1,0 +1,80 @@
+//! Finds the end of the file in the body of a browser form while it streams.
+//!
+//! More fields may follow the file, so its size is known only when its delimiter arrives.
+//!
+//! Invariant: the last byte of the file is not released before that, so a reader that has every byte also knows the size.
+
+use bytes::Bytes;
+
+/// The delimiter is followed by `--` or a line break.
+const SUFFIX_BYTES: usize = 2;
+
+/// Separates a file from the rest of the body.
+pub struct FileScanner {
+    /// A line break, two hyphens and the boundary.
+    delimiter: Vec<u8>,
+    /// Bytes that may be the start of the delimiter.
+    held: Vec<u8>,
+    released: u64,
+    is_complete: bool,
+}
+
+impl FileScanner {
+    /// `boundary` includes its two leading hyphens.
+    pub fn new(boundary: &[u8]) -> Self {
+        Self { delimiter: [b"\r\n", boundary].concat(), held: Vec::new(), released: 0, is_complete: false }
+    }
+
+    /// Takes the next bytes of the body, and returns those that are now known to belong to the file.
+    pub fn push(&mut self, data: &[u8]) -> Bytes {
+        if self.is_complete {
+            return Bytes::new();
+        }
+        let mut bytes = [&self.held, data].concat();
+        let length = self.delimiter.len();
+        let is_end =
+            |at: &usize| matches!(bytes.get(at + length..at + length + SUFFIX_BYTES), Some(b"--" | b"\r\n"));
+        let end = memchr::memmem::find_iter(&bytes, &self.delimiter).find(is_end);
+        self.is_complete = end.is_some();
+        match end {
+            Some(end) => bytes.truncate(end),
+            None => self.held = bytes.split_off(bytes.len().saturating_sub(length + SUFFIX_BYTES)),
+        }
+        self.released += bytes.len() as u64;
+        bytes.into()
+    }
+
+    /// The size of the file, once its end was found.
+    pub fn size(&self) -> Option<u64> {
+        self.is_complete.then_some(self.released)
+    }
+
+    /// An upper bound of the size, if the body has `unread` more bytes.
+    pub fn size_max(&self, unread: u64) -> u64 {
+        let seen = self.released + self.held.len() as u64;
+        self.size().unwrap_or((seen + unread).saturating_sub((self.delimiter.len() + SUFFIX_BYTES) as u64))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_file_is_the_same_wherever_the_body_is_split() {
+        let file = b"a\r\n--xy\r\n--x-\r\n--\r";
+        for tail in ["--", "--\r\n", "\r\nContent-Disposition: form-data; name=submit\r\n\r\nOK\r\n--x--\r\n"]
+        {
+            let body = [&file[..], b"\r\n--x", tail.as_bytes()].concat();
+            for chunk_bytes in 1..=body.len() {
+                let (mut scanner, mut read) = (FileScanner::new(b"--x"), Vec::new());
+                assert!(scanner.size_max(body.len() as u64) >= file.len() as u64);
+                for chunk in body.chunks(chunk_bytes) {
+                    read.extend(scanner.push(chunk));
+                    assert_eq!(scanner.size().is_some(), read.len() == file.len());
+                }
+                assert_eq!(read, file);
+            }
+        }
+    }
+}

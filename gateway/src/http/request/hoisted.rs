@@ -1,0 +1,111 @@
+//! Headers that a client sent as query parameters. SDKs hoist them there when they presign a URL, and S3 reads both places.
+//!
+//! They are copied into the headers before anything else reads the request. SigV4 covers them in the query, and SigV2 as headers.
+
+use super::headers::joined;
+use super::signature::SignatureKind;
+use crate::http::errors::{self, Refusal};
+use crate::http::query::Query;
+use crate::ops::headers::is_kept;
+use hyper::header::{HeaderName, HeaderValue};
+use hyper::{HeaderMap, Method};
+use s3s::S3ErrorCode;
+
+/// Parameters that describe the signature or the framing of the body, without `x-amz-`.
+const NOT_HEADERS: [&str; 12] = [
+    "algorithm",
+    "content-sha256",
+    "credential",
+    "date",
+    "decoded-content-length",
+    "expires",
+    "sdk-checksum-algorithm",
+    "security-token",
+    "signature",
+    "signedheaders",
+    "trailer",
+    "user-agent",
+];
+
+/// Copies the headers in `query` into `headers`, as far as `signature` covers them.
+pub fn merge(
+    headers: &mut HeaderMap,
+    method: &Method,
+    query: &Query,
+    signature: &SignatureKind,
+) -> Result<(), Refusal> {
+    match signature {
+        SignatureKind::Form => Ok(()),
+        // If a header contradicts the query, the signature decides which one is right.
+        SignatureKind::HeaderV2 | SignatureKind::PresignedV2 => fill_in(headers, query, is_amz),
+        SignatureKind::PresignedV4 if method == Method::PUT => {
+            take_moved(headers, query)?;
+            fill_in(headers, query, |name| name == "content-md5" || is_kept(name))
+        }
+        _ => take_moved(headers, query),
+    }
+}
+
+/// Copies the `x-amz-*` headers in `query`. A value that is in both places counts once; different values are an error.
+pub fn take_moved(headers: &mut HeaderMap, query: &Query) -> Result<(), Refusal> {
+    for (name, value) in query.pairs().filter(|(name, value)| is_header(name) && !is_ignored(name, value)) {
+        match joined(headers, name).filter(|sent| !sent.is_empty()) {
+            None => insert(headers, name, value)?,
+            Some(sent) if sent.trim() == value.trim() => {}
+            Some(_) => {
+                let text = format!("The header {name} conflicts with the query parameter of the same name.");
+                return Err(errors::refusal(S3ErrorCode::InvalidRequest, text));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn is_amz(name: &str) -> bool {
+    name.get(..6).is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-amz-"))
+}
+
+fn is_header(name: &str) -> bool {
+    if !is_amz(name) {
+        return false;
+    }
+    let lower = name.to_ascii_lowercase();
+    match lower.trim_start_matches("x-amz-") {
+        // As in S3, these count in lower case only. Older SDKs for Go capitalize them.
+        "expected-bucket-owner" | "source-expected-bucket-owner" => name == lower,
+        "checksum-algorithm" | "checksum-mode" | "checksum-type" => true,
+        // The SDK for JavaScript presigns the checksum of an empty body.
+        rest => !rest.starts_with("checksum-") && !NOT_HEADERS.contains(&rest),
+    }
+}
+
+/// An empty value does not contradict a header.
+fn is_ignored(name: &str, value: &str) -> bool {
+    value.is_empty() && !super::normalize::keeps_empty_value(&name.to_ascii_lowercase())
+}
+
+/// Copies the parameters whose lower-case name `is_wanted`, unless the request has that header.
+fn fill_in(headers: &mut HeaderMap, query: &Query, is_wanted: fn(&str) -> bool) -> Result<(), Refusal> {
+    for (name, value) in query.pairs() {
+        if is_wanted(&name.to_ascii_lowercase()) && !headers.contains_key(name) {
+            insert(headers, name, value)?;
+        }
+    }
+    Ok(())
+}
+
+fn insert(headers: &mut HeaderMap, name: &str, value: &str) -> Result<(), Refusal> {
+    let (name, value) = parse_header(name, value)?;
+    headers.insert(name, value);
+    Ok(())
+}
+
+/// The header that a query parameter or a form field stands for.
+pub fn parse_header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), Refusal> {
+    name.parse().ok().zip(HeaderValue::from_bytes(value.trim().as_bytes()).ok()).ok_or_else(|| {
+        let text = format!(
+            "The name or value of {name:?} contains characters that are not valid in an HTTP header."
+        );
+        errors::refusal(S3ErrorCode::InvalidArgument, text)
+    })
+}

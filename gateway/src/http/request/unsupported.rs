@@ -1,0 +1,90 @@
+//! Headers and XML elements that ask for a feature which the gateway lacks.
+//!
+//! s3s skips what it does not know, so without these tables such a request would succeed without the protection that it asked for.
+//! `gateway/tests/s3_model.py` checks them against botocore's model of S3.
+
+use crate::http::errors::{Refusal, not_implemented};
+use crate::ops::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL};
+use crate::ops::encryption::asked::{BUCKET_KEY, CONTEXT, KEY_ID, OWN};
+use hyper::header::{IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
+use hyper::{HeaderMap, Method};
+
+/// A header or element, the value (if any) with which it asks for nothing, and the feature that other values ask for.
+type Feature = (&'static str, Option<&'static str>, &'static str);
+
+const EVENT_HOLD: &str = "An Object Lock event hold";
+
+const HEADERS: [Feature; 5] = [
+    ("x-amz-bucket-namespace", Some("global"), "An account regional bucket namespace"),
+    ("x-amz-object-lock-event-hold", Some("OFF"), EVENT_HOLD),
+    ("x-amz-rename-source", None, "Renaming an object"),
+    ("x-amz-website-redirect-location", None, "Website redirection"),
+    ("x-amz-write-offset-bytes", None, "Appending to objects"),
+];
+
+const ELEMENTS: [Feature; 3] = [
+    ("DefaultEventHold", None, EVENT_HOLD),
+    ("EventHold", Some("OFF"), EVENT_HOLD),
+    ("EventHoldDuration", None, EVENT_HOLD),
+];
+
+/// Prefixes of headers that protect data, with their implemented members. Other members, including future ones, are rejected.
+const FAMILIES: [(&str, &[&str]); 3] = [
+    ("x-amz-object-lock-", &[LOCK_MODE, LOCK_UNTIL, LEGAL_HOLD]),
+    ("x-amz-server-side-encryption-", &[KEY_ID, CONTEXT, BUCKET_KEY, OWN.algorithm, OWN.key, OWN.md5]),
+    (
+        "x-amz-if-",
+        &["x-amz-if-match-size", "x-amz-if-match-last-modified-time", "x-amz-if-match-initiated-time"],
+    ),
+];
+
+/// `None` if the table does not list `name`.
+fn look_up(table: &[Feature], name: &str, value: &[u8]) -> Option<Result<(), Refusal>> {
+    let (_, neutral, feature) = table.iter().find(|(known, ..)| *known == name)?;
+    let is_neutral = neutral.is_some_and(|neutral| neutral.as_bytes() == value);
+    Some(if is_neutral { Ok(()) } else { Err(not_implemented(feature)) })
+}
+
+/// Rejects headers that ask for a missing feature.
+pub fn check_headers(headers: &HeaderMap) -> Result<(), Refusal> {
+    for (name, value) in headers {
+        let name = name.as_str();
+        if let Some(result) = look_up(&HEADERS, name, value.as_bytes()) {
+            result?;
+        } else if is_unknown_protection(name) || is_foreign_copy_source(name) {
+            return Err(not_implemented(&format!("The header {name}")));
+        }
+    }
+    Ok(())
+}
+
+fn is_unknown_protection(name: &str) -> bool {
+    FAMILIES.iter().any(|(prefix, known)| name.starts_with(prefix) && !known.contains(&name))
+}
+
+/// Another vendor's copy request, such as `x-goog-copy-source`, has no body: as a PUT it would store an empty object.
+fn is_foreign_copy_source(name: &str) -> bool {
+    name == "x-copy-from" || name.ends_with("-copy-source") && !name.starts_with("x-amz-")
+}
+
+/// Rejects an XML element that asks for a missing feature.
+pub fn check_element(name: &str, text: &str) -> Result<(), Refusal> {
+    look_up(&ELEMENTS, name, text.trim().as_bytes()).unwrap_or(Ok(()))
+}
+
+/// Rejects HTTP preconditions that writes do not evaluate.
+pub fn check_preconditions(method: &Method, headers: &HeaderMap) -> Result<(), Refusal> {
+    let unevaluated = match *method {
+        Method::PUT | Method::POST => [Some(IF_UNMODIFIED_SINCE), None],
+        Method::DELETE => [Some(IF_UNMODIFIED_SINCE), Some(IF_NONE_MATCH)],
+        _ => return Ok(()),
+    };
+    match unevaluated
+        .into_iter()
+        .flatten()
+        .find(|name| headers.get(name).is_some_and(|value| !value.is_empty()))
+    {
+        Some(name) => Err(not_implemented(&format!("The header {name} on a {method} request"))),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,66 @@
+//! The capitalization of response headers. HTTP ignores it, but libs3 and other old clients recognize only S3's.
+//!
+//! hyper writes names in lower case unless a message carries its private map of spellings, which it attaches to requests so that proxies
+//! can forward them. So hyper parses one request with S3's spellings, in memory, and every response gets a copy of that map.
+
+use hyper::body::Incoming;
+use hyper::http::Extensions;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response};
+use hyper_util::rt::TokioIo;
+use std::convert::Infallible;
+use std::sync::OnceLock;
+use tokio::io::AsyncWriteExt as _;
+use tokio::sync::OnceCell;
+
+/// All other headers, such as `x-amz-*`, are in lower case.
+const NAMES: [&str; 24] = [
+    "Accept-Ranges",
+    "Access-Control-Allow-Credentials",
+    "Access-Control-Allow-Headers",
+    "Access-Control-Allow-Methods",
+    "Access-Control-Allow-Origin",
+    "Access-Control-Expose-Headers",
+    "Access-Control-Max-Age",
+    "Allow",
+    "Cache-Control",
+    "Connection",
+    "Content-Disposition",
+    "Content-Encoding",
+    "Content-Language",
+    "Content-Length",
+    "Content-Range",
+    "Content-Type",
+    "Date",
+    "ETag",
+    "Expires",
+    "Last-Modified",
+    "Location",
+    "Retry-After",
+    "Server",
+    "Vary",
+];
+
+/// The extensions with which hyper spells the headers of a response as S3 does.
+pub async fn extensions() -> &'static Extensions {
+    static EXTENSIONS: OnceCell<Extensions> = OnceCell::const_new();
+    EXTENSIONS.get_or_init(|| Box::pin(parse())).await
+}
+
+async fn parse() -> Extensions {
+    let headers: String = NAMES.iter().map(|name| format!("{name}: 0\r\n")).collect();
+    let request = format!("POST / HTTP/1.1\r\n{headers}Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n");
+    let (mut client, server) = tokio::io::duplex(2 * request.len());
+    let parsed = OnceLock::new();
+    let service = service_fn(|request: Request<Incoming>| {
+        let _ = parsed.set(request.into_parts().0.extensions);
+        std::future::ready(Ok::<_, Infallible>(Response::new(String::new())))
+    });
+    if client.write_all(request.as_bytes()).await.is_ok() {
+        let mut builder = http1::Builder::new();
+        builder.preserve_header_case(true).keep_alive(false).header_read_timeout(None);
+        let _ = builder.serve_connection(TokioIo::new(server), service).await;
+    }
+    parsed.get().cloned().unwrap_or_default()
+}

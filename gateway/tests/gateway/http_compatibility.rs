@@ -1,0 +1,48 @@
+//! Requests as real clients send them, and botocore's whole model of S3, over a real cluster.
+
+use crate::support::harness::Cluster;
+use crate::support::scripts;
+use tenfour_encryption::DataKey;
+use tenfour_gateway::GatewayConfig;
+use tenfour_gateway::doors::open_http;
+use tenfour_gateway::http::{HttpConfig, SigV2};
+use tenfour_gateway::keys::KeysConfig;
+use tenfour_gateway::keys::master::MasterKeys;
+use tenfour_gateway::ops::encryption::EncryptionRules;
+use tenfour_gateway::ops::now_ms;
+use tenfour_metadata::api::ClusterCommand;
+
+/// Not us-east-1, so that clients have a region to discover.
+const REGION: &str = "eu-test-1";
+
+async fn run(script: &str) {
+    if !scripts::python_has("boto3") {
+        return;
+    }
+    let cluster = Cluster::start(14, 1).await;
+    cluster.command(ClusterCommand::SetTime { now_ms: now_ms() }).await;
+    let config = GatewayConfig {
+        keys: KeysConfig { masters: MasterKeys::one(&DataKey::random()), ..KeysConfig::default() },
+        encryption: EncryptionRules { customer_keys_in_plain: true, ..EncryptionRules::default() },
+        ..cluster.gateway_config()
+    };
+    let gateway = cluster.gateway_with(config).await;
+    let listen = "127.0.0.1:0".parse().unwrap();
+    let config = HttpConfig { listen, region: REGION.into(), sigv2: SigV2::On, ..HttpConfig::default() };
+    let server = open_http(gateway.clone(), config).await.unwrap();
+    let endpoint = format!("http://{}", server.at);
+    let serving = tokio::spawn(server.serve(std::future::pending()));
+    scripts::run(script, &[&endpoint, "root", "secret", "--region", REGION]).await;
+    serving.abort();
+    gateway.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_header_or_element_of_the_s3_model_is_silently_ignored() {
+    run("s3_model.py").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_are_accepted_as_real_clients_send_them() {
+    run("s3_requests.py").await;
+}
