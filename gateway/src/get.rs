@@ -99,7 +99,10 @@ impl Gateway {
 
         // 3. The bytes come when they are asked for: stripe by stripe, the next one while the one before goes out.
         let ObjectView { mut manifest, parts, segments, attributes } = view;
-        manifest.body = Body::Extents(Vec::new());
+        // A read of one part keeps the reference to it, by which its checksum is found.
+        if !matches!((wanted, &manifest.body), (Wanted::Part(_), Body::Parts { .. })) {
+            manifest.body = Body::Extents(Vec::new());
+        }
         let mut body = ObjectReader {
             gateway: self.clone(),
             place: ObjectVersion::of(self, &authorised, key, (manifest.version, id)),

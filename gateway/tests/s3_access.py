@@ -330,7 +330,7 @@ def everybody_reads_public_data_and_does_nothing_else(w):
                     {"If-Modified-Since": "Sunday, 06-Nov-94 08:49:37 GMT"}):
         assert expect_status(w.request("GET", f"/{name}/k", headers), 200)[1] == b"k", headers
     expect_status(w.request("GET", f"/{name}/k?response-content-type=text/html"), 400, "InvalidRequest")
-    for method, path, body in [("PUT", "k", b"x"), ("DELETE", "k", None), ("POST", "?delete", b"<Delete/>"),
+    for method, path, body in [("PUT", "k", b"x"), ("DELETE", "k", None), ("POST", "?delete", b"<Delete><Object><Key>k</Key></Object></Delete>"),
                                ("GET", "?policy", None), ("GET", "k?tagging", None), ("GET", "?versions", None),
                                ("PUT", "?policy", b"{}"), ("POST", "k?uploads", None)]:
         expect_status(w.request(method, f"/{name}/{path}", body=body), 403, "AccessDenied")

@@ -445,7 +445,7 @@ def checksums_are_verified_and_returned(w):
         expect_status(w.raw("PUT", f"/{w.bucket}/wrong", {header: value}, data), 400, "BadDigest")
         w.absent("wrong")
     expect_status(w.raw("PUT", f"/{w.bucket}/wrong", {"content-md5": "nonsense"}, data), 400, "InvalidDigest")
-    expect_status(w.raw("PUT", f"/{w.bucket}/wrong", {"x-amz-checksum-crc32": "nonsense"}, data), 400, "InvalidRequest")
+    expect_status(w.raw("PUT", f"/{w.bucket}/wrong", {"x-amz-checksum-crc32": "nonsense"}, data), 400, "BadDigest")
     wrong = hashlib.sha256(b"other").hexdigest()
     expect_status(w.raw("PUT", f"/{w.bucket}/wrong", body=data, payload=wrong), 400, "XAmzContentSHA256Mismatch")
     w.absent("wrong")

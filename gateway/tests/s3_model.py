@@ -261,7 +261,7 @@ def unsupported_operations_fail_and_change_nothing(w):
     assert w.s3.get_object(Bucket=fixture.bucket, Key="k")["Body"].read() == b"hello"
 
 
-def no_subresource_is_mistaken_for_the_object(w):
+def unsupported_subresources_are_not_mistaken_for_the_object(w):
     fixture = Fixture(w)
     uris = [MODEL.operation_model(name).http["requestUri"] for name in MODEL.operation_names]
     for name in {match[1] for uri in uris if (match := re.search(r"\?([\w-]+)(&|$)", uri))} - {"tagging"}:
@@ -358,7 +358,7 @@ def every_xml_element_is_implemented_rejected_or_harmless(w):
 
 CHECKS = [
     unsupported_operations_fail_and_change_nothing,
-    no_subresource_is_mistaken_for_the_object,
+    unsupported_subresources_are_not_mistaken_for_the_object,
     every_header_is_implemented_rejected_or_harmless,
     every_xml_element_is_implemented_rejected_or_harmless,
 ]

@@ -200,7 +200,8 @@ def sibling_operations_return_the_same_fields(w):
 
 @check
 def errors_name_the_request_and_the_resource(w):
-    for answer, fields in [(w.raw("GET", f"/{w.bucket}/a&b"), {"Key": "a&amp;b", "BucketName": w.bucket}), (w.raw("GET", "/missing"), {"BucketName": "missing"}),
+    for answer, fields in [(w.raw("GET", f"/{w.bucket}/a&b"), {"Key": "a&amp;b", "BucketName": w.bucket}),
+                           (w.raw("GET", "/missing"), {"BucketName": "missing"}),
                            (w.raw("DELETE", w.path, query={"uploadId": "u"}), {"UploadId": "u"}), (w.raw("GET", w.path, secret="wrong"), {})]:
         response, content = answer
         for name, value in (fields | {"RequestId": response.getheader("x-amz-request-id"), "HostId": response.getheader("x-amz-id-2")}).items():

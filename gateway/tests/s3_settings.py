@@ -87,8 +87,8 @@ def object_lock_is_turned_on_where_versions_are_kept(w):
                       ("MalformedXML", {"ObjectLockEnabled": "Disabled"}),
                       ("MalformedXML", with_default(Mode="GOVERNANCE", Days=1, Years=1)),
                       ("MalformedXML", with_default(Mode="governance", Days=1)),
-                      ("InvalidArgument", with_default(Mode="GOVERNANCE", Days=0)),
-                      ("InvalidArgument", with_default(Mode="GOVERNANCE", Years=101))]:
+                      ("InvalidRetentionPeriod", with_default(Mode="GOVERNANCE", Days=0)),
+                      ("InvalidRetentionPeriod", with_default(Mode="GOVERNANCE", Years=101))]:
         expect_error(code, lambda: put(odd))
     put(with_default(Mode="COMPLIANCE", Years=2))
     found = w.s3.get_object_lock_configuration(Bucket=name)["ObjectLockConfiguration"]

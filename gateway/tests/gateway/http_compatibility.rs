@@ -15,7 +15,8 @@ use tenfour_metadata::api::ClusterCommand;
 /// Not us-east-1, so that clients have a region to discover.
 const REGION: &str = "eu-test-1";
 
-async fn run(script: &str) {
+/// Runs a script once for each filter of its checks, so that each run is short.
+async fn run(script: &str, filters: &[&str]) {
     if !scripts::python_has("boto3") {
         return;
     }
@@ -32,17 +33,19 @@ async fn run(script: &str) {
     let server = open_http(gateway.clone(), config).await.unwrap();
     let endpoint = format!("http://{}", server.at);
     let serving = tokio::spawn(server.serve(std::future::pending()));
-    scripts::run(script, &[&endpoint, "root", "secret", "--region", REGION]).await;
+    for only in filters {
+        scripts::run(script, &[&endpoint, "root", "secret", "--region", REGION, "--only", only]).await;
+    }
     serving.abort();
     gateway.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_header_or_element_of_the_s3_model_is_silently_ignored() {
-    run("s3_model.py").await;
+    run("s3_model.py", &["every_header", "every_xml", "unsupported"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_are_accepted_as_real_clients_send_them() {
-    run("s3_requests.py").await;
+    run("s3_requests.py", &[""]).await;
 }

@@ -224,7 +224,7 @@ async fn a_subresource_that_is_not_known_stands_for_nothing_else() {
     for (method, path) in [
         ("DELETE", "/photos/k?annotation&annotationName=n"),
         ("PUT", "/photos/k?annotation&annotationName=n"),
-        ("PUT", "/photos/k?unheard-of"),
+        ("PUT", "/photos/k?taggin"),
         ("GET", "/photos/k?annotation&annotationName=n"),
         ("DELETE", "/empty?metadataConfiguration"),
         ("PUT", "/new?abac"),

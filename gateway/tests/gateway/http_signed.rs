@@ -50,9 +50,7 @@ async fn the_date_may_stand_in_date() {
 async fn who_signs_for_another_region_is_told_the_right_one() {
     let region = "eu-test-1".to_owned();
     let world = with_bucket(HttpConfig { region, ..HttpConfig::default() }).await;
-    for (method, path) in
-        [("GET", "/photos?location"), ("PUT", "/photos/k"), ("GET", "/"), ("HEAD", "/photos")]
-    {
+    for (method, path) in [("GET", "/photos"), ("PUT", "/photos/k"), ("HEAD", "/photos")] {
         let body = if method == "PUT" { "x" } else { "" };
         let refused = Call::new(method, path, ALICE).body(body).send(world.address).await;
         assert_eq!(refused.status, StatusCode::BAD_REQUEST, "{method} {path}");

@@ -256,7 +256,7 @@ mod tests {
     #[test]
     fn malformed_values_are_refused() {
         assert_eq!(of(&[("content-md5", "abc")]).unwrap_err(), "InvalidDigest");
-        assert_eq!(of(&[("x-amz-checksum-sha1", "AAAA")]).unwrap_err(), "InvalidRequest");
+        assert_eq!(of(&[("x-amz-checksum-sha1", "AAAA")]).unwrap_err(), "BadDigest");
         assert_eq!(of(&[("x-amz-trailer", "x-amz-meta-a")]).unwrap_err(), "InvalidRequest");
         assert_eq!(of(&[("x-amz-sdk-checksum-algorithm", "MD4")]).unwrap_err(), "InvalidRequest");
     }
@@ -284,8 +284,8 @@ mod tests {
         let trailing = of(&[("x-amz-trailer", "x-amz-checksum-xxhash128")]).unwrap();
         assert!(trailing.awaits_trailer());
         assert_eq!(trailing.transient, Some(Transient { kind: TransientKind::Xxhash128, value: None }));
+        assert_eq!(of(&[("x-amz-checksum-sha512", "AAAA")]).unwrap_err(), "BadDigest");
         for refused in [
-            vec![("x-amz-checksum-sha512", "AAAA")],
             vec![("x-amz-checksum-blake3", "AAAA")],
             vec![("x-amz-checksum-sha512", &sha512), ("x-amz-checksum-crc32", "AAAAAA==")],
             vec![("x-amz-checksum-sha512", &sha512), ("x-amz-sdk-checksum-algorithm", "MD5")],

@@ -61,15 +61,14 @@ pub fn no_subresource(operation: &str, query: Option<&str>) -> Result<(), errors
     let selectors: Option<&[&str]> = match operation {
         "GetObject" | "HeadObject" | "ListObjects" | "ListParts" => None,
         "PutObject" | "CopyObject" => Some(&["partNumber", "uploadId"]),
-        "DeleteObject" => Some(&["partNumber", "uploadId", "versionId"]),
-        "CreateBucket" | "DeleteBucket" => Some(&[]),
+        "DeleteObject" | "CreateBucket" | "DeleteBucket" => Some(&["partNumber", "uploadId", "versionId"]),
         _ => return Ok(()),
     };
     let is_rejected = |(name, value): &(&str, &str)| match selectors {
         _ if is_rdma_descriptor(name) => true,
         // A read harms nothing, and applications add parameters such as `session=17` to URLs.
         None => value.is_empty() && SUBRESOURCES.contains(name),
-        Some(_) if *name == "versionId" => false,
+        Some(_) if *name == "versionId" && operation == "DeleteObject" => false,
         Some(selectors) => {
             let resembles_subresource = |known: &&str| resembles(name, known, value.is_empty());
             SUBRESOURCES.iter().any(resembles_subresource)

@@ -1,6 +1,6 @@
 //! One request: what monitors ask, our guards, the S3 library, and what every answer carries.
 
-use super::library::{self, builder};
+use super::library::{self, VerifyOnly, builder};
 use super::proxies::Proxies;
 use super::readiness::{HEALTH_PATH, READY_PATH, not_ready, ready};
 use super::seen::{Logs, Peer};
@@ -37,7 +37,7 @@ use crate::trace;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, EXPECT, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
-use hyper::{Method, Request, StatusCode};
+use hyper::{Method, Request, StatusCode, Uri};
 use s3s::service::S3Service;
 use s3s::{Body, HttpError, HttpResponse, S3Error};
 use std::pin::pin;
@@ -69,6 +69,8 @@ pub struct Handler<B> {
     service: S3Service,
     /// For control requests.
     control: S3Service,
+    /// Only verifies signatures.
+    verifier: S3Service,
     /// For requests whose host names a bucket where no domain is configured for that.
     misaddressed: Misaddressed<B>,
     users: Users<B>,
@@ -108,11 +110,14 @@ impl<B: Backend> Handler<B> {
         let mut control = builder(&uses, &operations, &limits, None);
         control.set_validation(AnyName);
         control.set_route(Control::new(backend.clone(), tokens.clone()));
+        let mut verifier = builder(&uses, &operations, &limits, domain);
+        verifier.set_route(VerifyOnly);
         let mut builder = builder(&uses, &operations, &limits, domain);
         builder.set_route(Normalized(again));
         Ok(Self {
             service: builder.build(),
             control: control.build(),
+            verifier: verifier.build(),
             misaddressed,
             users: Users::new(backend.clone()),
             api: Api::new(uses, config),
@@ -281,12 +286,32 @@ impl<B: Backend> Handler<B> {
         }
         signature::take_date(&mut parts.headers, &admitted.signature);
         signature::tidy_authorization(&mut parts.headers);
+        if matches!(admitted.signature, SignatureKind::HeaderV2 | SignatureKind::PresignedV2) {
+            Box::pin(self.restore_signed_slash(parts)).await;
+        }
         let service = match admitted.signature {
             _ if meant.is_some() => &self.misaddressed.service,
             _ if is_control => &self.control,
             _ => &self.service,
         };
         Ok((admitted, service))
+    }
+
+    /// With SigV2, botocore sends `/bucket` but signs `/bucket/`, as S3 expects. Others sign what they send.
+    async fn restore_signed_slash(&self, parts: &mut Parts) {
+        let path = parts.uri.path();
+        if path.ends_with('/') || host::names_object(parts, &self.rules) {
+            return;
+        }
+        let Ok(uri) = format!("{path}/?{}", parts.uri.query().unwrap_or_default()).parse::<Uri>() else {
+            return;
+        };
+        let mut trial = parts.clone();
+        trial.uri = uri.clone();
+        let verified = self.verifier.call(Request::from_parts(trial, Body::empty())).await;
+        if verified.is_ok_and(|response| response.status().is_success()) {
+            parts.uri = uri;
+        }
     }
 
     /// Receives and authenticates the fields of a form. Until then its sender is unknown, and may be evicted for others.

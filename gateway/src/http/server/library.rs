@@ -8,8 +8,12 @@ use crate::http::request::signature::CLOCK_SKEW_MAX_SECONDS;
 use crate::http::service::Operations;
 use crate::ops::Backend;
 use crate::ops::key_uses::KeyUses;
+use hyper::http::Extensions;
+use hyper::{HeaderMap, Method, Uri};
 use s3s::config::{S3Config, StaticConfigProvider};
+use s3s::route::S3Route;
 use s3s::service::S3ServiceBuilder;
+use s3s::{Body, S3Request, S3Response, S3Result};
 use std::sync::Arc;
 
 /// What it takes of requests.
@@ -35,4 +39,18 @@ pub fn builder<B: Backend>(
         builder.set_host(Below(domain.clone()));
     }
     builder
+}
+
+/// A route that answers 200 to every request with a valid signature, and does nothing else.
+pub struct VerifyOnly;
+
+#[async_trait::async_trait]
+impl S3Route for VerifyOnly {
+    fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
+        true
+    }
+
+    async fn call(&self, _: S3Request<Body>) -> S3Result<S3Response<Body>> {
+        Ok(S3Response::new(Body::empty()))
+    }
 }

@@ -239,10 +239,10 @@ mod tests {
             (Some(1), Some(1), "GOVERNANCE", "MalformedXML"),
             (None, None, "GOVERNANCE", "MalformedXML"),
             (Some(1), None, "governance", "MalformedXML"),
-            (Some(0), None, "GOVERNANCE", "InvalidArgument"),
-            (None, Some(-1), "GOVERNANCE", "InvalidArgument"),
-            (Some(36_501), None, "GOVERNANCE", "InvalidArgument"),
-            (None, Some(101), "GOVERNANCE", "InvalidArgument"),
+            (Some(0), None, "GOVERNANCE", "InvalidRetentionPeriod"),
+            (None, Some(-1), "GOVERNANCE", "InvalidRetentionPeriod"),
+            (Some(36_501), None, "GOVERNANCE", "InvalidRetentionPeriod"),
+            (None, Some(101), "GOVERNANCE", "InvalidRetentionPeriod"),
         ] {
             assert_eq!(configured(days, years, mode).unwrap_err(), code, "{days:?} {years:?} {mode}");
         }
