@@ -445,7 +445,7 @@ def checksums_are_verified_and_returned(w):
         expect_status(w.raw("PUT", f"/{w.bucket}/wrong", {header: value}, data), 400, "BadDigest")
         w.absent("wrong")
     expect_status(w.raw("PUT", f"/{w.bucket}/wrong", {"content-md5": "nonsense"}, data), 400, "InvalidDigest")
-    expect_status(w.raw("PUT", f"/{w.bucket}/wrong", {"x-amz-checksum-crc32": "nonsense"}, data), 400, "InvalidRequest")
+    expect_status(w.raw("PUT", f"/{w.bucket}/wrong", {"x-amz-checksum-crc32": "nonsense"}, data), 400, "BadDigest")
     wrong = hashlib.sha256(b"other").hexdigest()
     expect_status(w.raw("PUT", f"/{w.bucket}/wrong", body=data, payload=wrong), 400, "XAmzContentSHA256Mismatch")
     w.absent("wrong")
@@ -861,7 +861,7 @@ def uploads_in_parts_become_objects(w):
     assert second["Body"].read() == parts[1] and second["PartsCount"] == 3
     assert second["ContentRange"] == f"bytes {edge}-{edge + len(parts[1]) - 1}/{len(data)}"
     assert w.s3.head_object(Bucket=w.bucket, Key="k", PartNumber=3)["ContentLength"] == 1000
-    expect_error("InvalidPartNumber", lambda: w.s3.get_object(Bucket=w.bucket, Key="k", PartNumber=4))
+    expect_error("InvalidPart", lambda: w.s3.get_object(Bucket=w.bucket, Key="k", PartNumber=4))
     expect_error("NoSuchUpload", lambda: w.s3.upload_part(PartNumber=1, Body=b"x", **at))
     assert "Uploads" not in w.s3.list_multipart_uploads(Bucket=w.bucket)
 

@@ -11,6 +11,7 @@ mod http_admin;
 mod http_audit;
 mod http_audit_entries;
 mod http_cluster;
+mod http_compatibility;
 mod http_connections;
 mod http_console;
 mod http_cors;

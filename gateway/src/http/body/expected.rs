@@ -147,7 +147,7 @@ fn md5(headers: &HeaderMap) -> Result<Option<[u8; 16]>, Refusal> {
 /// The headers that give a checksum, without their prefix.
 fn values(headers: &HeaderMap) -> impl Iterator<Item = (&str, &HeaderValue)> {
     let kinds = headers.iter().filter_map(|(name, value)| Some((name.as_str().strip_prefix(PREFIX)?, value)));
-    kinds.filter(|(kind, _)| !SETTINGS.contains(kind))
+    kinds.filter(|(kind, value)| !SETTINGS.contains(kind) && !value.is_empty())
 }
 
 fn given(headers: &HeaderMap) -> Result<Option<(Kind, Vec<u8>)>, Refusal> {
@@ -162,7 +162,9 @@ fn given(headers: &HeaderMap) -> Result<Option<(Kind, Vec<u8>)>, Refusal> {
         ))
     })?;
     let value = decode(value.as_bytes(), kind.bytes());
-    let value = value.ok_or_else(|| invalid(format!("Value for {PREFIX}{name} header is invalid.")))?;
+    let value = value.ok_or_else(|| {
+        errors::refusal(S3ErrorCode::BadDigest, format!("Value for {PREFIX}{name} header is invalid."))
+    })?;
     Ok(Some((kind, value)))
 }
 
@@ -182,7 +184,7 @@ pub fn print(checksum: &Checksum) -> String {
 }
 
 fn trailer(headers: &HeaderMap) -> Result<Option<Kind>, Refusal> {
-    let Some(value) = headers.get("x-amz-trailer") else { return Ok(None) };
+    let Some(value) = headers.get("x-amz-trailer").filter(|value| !value.is_empty()) else { return Ok(None) };
     let text = value.to_str().unwrap_or_default().trim().to_ascii_lowercase();
     match text.strip_prefix(PREFIX).and_then(Kind::parse) {
         Some(kind) => Ok(Some(kind)),
@@ -191,7 +193,9 @@ fn trailer(headers: &HeaderMap) -> Result<Option<Kind>, Refusal> {
 }
 
 fn named(headers: &HeaderMap) -> Result<Option<Kind>, Refusal> {
-    let Some(value) = headers.get("x-amz-sdk-checksum-algorithm") else { return Ok(None) };
+    let Some(value) = headers.get("x-amz-sdk-checksum-algorithm").filter(|value| !value.is_empty()) else {
+        return Ok(None);
+    };
     match Kind::parse(value.to_str().unwrap_or_default()) {
         Some(kind) => Ok(Some(kind)),
         None => Err(invalid("Value for x-amz-sdk-checksum-algorithm header is invalid.")),
@@ -252,7 +256,7 @@ mod tests {
     #[test]
     fn malformed_values_are_refused() {
         assert_eq!(of(&[("content-md5", "abc")]).unwrap_err(), "InvalidDigest");
-        assert_eq!(of(&[("x-amz-checksum-sha1", "AAAA")]).unwrap_err(), "InvalidRequest");
+        assert_eq!(of(&[("x-amz-checksum-sha1", "AAAA")]).unwrap_err(), "BadDigest");
         assert_eq!(of(&[("x-amz-trailer", "x-amz-meta-a")]).unwrap_err(), "InvalidRequest");
         assert_eq!(of(&[("x-amz-sdk-checksum-algorithm", "MD4")]).unwrap_err(), "InvalidRequest");
     }
@@ -280,8 +284,8 @@ mod tests {
         let trailing = of(&[("x-amz-trailer", "x-amz-checksum-xxhash128")]).unwrap();
         assert!(trailing.awaits_trailer());
         assert_eq!(trailing.transient, Some(Transient { kind: TransientKind::Xxhash128, value: None }));
+        assert_eq!(of(&[("x-amz-checksum-sha512", "AAAA")]).unwrap_err(), "BadDigest");
         for refused in [
-            vec![("x-amz-checksum-sha512", "AAAA")],
             vec![("x-amz-checksum-blake3", "AAAA")],
             vec![("x-amz-checksum-sha512", &sha512), ("x-amz-checksum-crc32", "AAAAAA==")],
             vec![("x-amz-checksum-sha512", &sha512), ("x-amz-sdk-checksum-algorithm", "MD5")],

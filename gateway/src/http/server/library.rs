@@ -2,33 +2,26 @@
 
 use crate::http::request::auth::AccessCheck;
 use crate::http::request::credentials::Users;
-use crate::http::request::form;
-use crate::http::request::guard::FORM_BYTES_MAX;
 use crate::http::request::host::Below;
 use crate::http::request::normalize::document;
 use crate::http::request::signature::CLOCK_SKEW_MAX_SECONDS;
 use crate::http::service::Operations;
 use crate::ops::Backend;
 use crate::ops::key_uses::KeyUses;
+use hyper::http::Extensions;
+use hyper::{HeaderMap, Method, Uri};
 use s3s::config::{S3Config, StaticConfigProvider};
+use s3s::route::S3Route;
 use s3s::service::S3ServiceBuilder;
+use s3s::{Body, S3Request, S3Response, S3Result};
 use std::sync::Arc;
 
-/// How far a form's date may be off, seconds (as S3 has it): when the form ends is said by its policy.
-const FORM_SKEW_MAX_SECONDS: u32 = 7 * 24 * 60 * 60;
-
-/// What it takes of requests, and of forms.
-pub fn limits() -> (Arc<S3Config>, Arc<S3Config>) {
+/// What it takes of requests.
+pub fn limits() -> Arc<S3Config> {
     let mut limits = S3Config::default();
     limits.xml_max_body_size = usize::try_from(document::XML_BYTES_MAX).unwrap_or(usize::MAX);
-    limits.post_object_max_file_size = FORM_BYTES_MAX;
-    limits.form_max_field_size = 64 << 10;
-    limits.form_max_fields_size = form::FIELDS_BYTES_MAX;
-    limits.form_max_parts = 100;
     limits.presigned_url_max_skew_time_secs = CLOCK_SKEW_MAX_SECONDS;
-    let mut form_limits = limits.clone();
-    form_limits.presigned_url_max_skew_time_secs = FORM_SKEW_MAX_SECONDS;
-    (Arc::new(limits), Arc::new(form_limits))
+    Arc::new(limits)
 }
 
 /// Over these operations. Below the domain, hosts name buckets.
@@ -46,4 +39,18 @@ pub fn builder<B: Backend>(
         builder.set_host(Below(domain.clone()));
     }
     builder
+}
+
+/// A route that answers 200 to every request with a valid signature, and does nothing else.
+pub struct VerifyOnly;
+
+#[async_trait::async_trait]
+impl S3Route for VerifyOnly {
+    fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
+        true
+    }
+
+    async fn call(&self, _: S3Request<Body>) -> S3Result<S3Response<Body>> {
+        Ok(S3Response::new(Body::empty()))
+    }
 }

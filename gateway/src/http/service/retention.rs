@@ -198,7 +198,7 @@ fn lock(given: ObjectLockConfiguration) -> Result<ObjectLock, Refusal> {
         (None, Some(years)) => (years, YEARS_MAX, true),
         _ => return Err(malformed()),
     };
-    let refused = |text: String| Err(errors::refusal(S3ErrorCode::InvalidArgument, text));
+    let refused = |text: String| Err(custom("InvalidRetentionPeriod", 400, text));
     match u32::try_from(count) {
         Err(_) | Ok(0) => refused("Default retention period must be a positive integer value.".to_owned()),
         Ok(_) if count > most => {
@@ -237,10 +237,10 @@ mod tests {
             (Some(1), Some(1), "GOVERNANCE", "MalformedXML"),
             (None, None, "GOVERNANCE", "MalformedXML"),
             (Some(1), None, "governance", "MalformedXML"),
-            (Some(0), None, "GOVERNANCE", "InvalidArgument"),
-            (None, Some(-1), "GOVERNANCE", "InvalidArgument"),
-            (Some(36_501), None, "GOVERNANCE", "InvalidArgument"),
-            (None, Some(101), "GOVERNANCE", "InvalidArgument"),
+            (Some(0), None, "GOVERNANCE", "InvalidRetentionPeriod"),
+            (None, Some(-1), "GOVERNANCE", "InvalidRetentionPeriod"),
+            (Some(36_501), None, "GOVERNANCE", "InvalidRetentionPeriod"),
+            (None, Some(101), "GOVERNANCE", "InvalidRetentionPeriod"),
         ] {
             assert_eq!(configured(days, years, mode).unwrap_err(), code, "{days:?} {years:?} {mode}");
         }
