@@ -10,7 +10,7 @@ use std::process::Command;
 /// Each crate and the crates of the workspace that it may depend on.
 const MAY_KNOW: &[(&str, &[&str])] = &[
     ("types", &[]),
-    ("access", &[]),
+    ("access", &["types"]),
     ("encryption", &["types"]),
     ("erasure", &["types"]),
     ("placement", &["types"]),

@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tenfour_metadata::{Metadata, MetadataConfig, MetadataError};
+use tenfour_metadata::{ConfigScope, Metadata, MetadataConfig, MetadataError};
 use tenfour_types::{Level, LogLimiter, TimeScale, WireEncryption};
 use tokio::time::{Instant, sleep};
 
@@ -87,6 +87,10 @@ impl fmt::Display for NotFounded {
 
 /// A handle of the metadata service of a cluster.
 pub async fn connect(section: &ClusterSection) -> Result<Metadata> {
+    connect_with(section, ConfigScope::Full).await
+}
+
+async fn connect_with(section: &ClusterSection, scope: ConfigScope) -> Result<Metadata> {
     let config = MetadataConfig {
         cluster: section.cluster_id()?,
         cluster_key: section.cluster_key()?,
@@ -95,7 +99,7 @@ pub async fn connect(section: &ClusterSection) -> Result<Metadata> {
     };
     let peers: Vec<String> = section.metadata.iter().map(ToString::to_string).collect();
     let peers = peers.join(", ");
-    Metadata::connect(config).await.map_err(|error| {
+    Metadata::connect_with(config, scope).await.map_err(|error| {
         let what = match &error {
             MetadataError::Stranger(_) => format!(
                 "the metadata replicas at {peers} do not take this process for one of their cluster: compare `id`, `wire_encryption` and the key in {} with \
@@ -112,9 +116,18 @@ pub async fn connect(section: &ClusterSection) -> Result<Metadata> {
 ///
 /// When only an operator can help (another cluster's key, a missing file), the pauses grow, and the error is logged once a minute.
 pub async fn connect_within(section: &ClusterSection, deadline: Duration) -> Result<Metadata> {
+    connect_scope_within(section, ConfigScope::Full, deadline).await
+}
+
+/// As [`connect_within`], for a process that needs only `scope` of the config.
+pub async fn connect_scope_within(
+    section: &ClusterSection,
+    scope: ConfigScope,
+    deadline: Duration,
+) -> Result<Metadata> {
     let (end, mut pause, mut told) = (Instant::now() + deadline, POLL, LogLimiter::default());
     loop {
-        let (error, passes) = match connect(section).await {
+        let (error, passes) = match connect_with(section, scope).await {
             Ok(metadata) if !metadata.config().slots.is_empty() => return Ok(metadata),
             Ok(_) => (NotFounded.into(), true),
             Err(error) => {

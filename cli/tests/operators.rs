@@ -168,7 +168,7 @@ fn lifecycle_rules_can_be_tried_within_seconds() {
             metadata.cluster(command).await.expect("an answer").expect("it is done");
         };
         let config = metadata.refresh_config().await.expect("buckets");
-        let (_, bucket) = config.buckets.first_key_value().expect("the one");
+        let bucket = config.buckets.values().next().expect("the one");
         let expiration = Some(Expiration { days: Some(1), ..Expiration::default() });
         let rules = vec![Rule { id: "all".into(), is_enabled: true, expiration, ..Rule::default() }];
         let text = Some(Lifecycle { rules, transition_minimum: None }.to_text());

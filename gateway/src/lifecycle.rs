@@ -138,11 +138,12 @@ impl Keeper {
     /// The first bucket from this one on that has rules.
     fn next_ruled(&self, from: BucketId) -> Option<Ruled> {
         let config = self.gateway.metadata().config();
-        let mut settings = config.settings.range(from..);
-        settings.find_map(|(bucket, settings)| {
+        let buckets = config.buckets_with(crate::ops::lifecycle::DOCUMENT);
+        buckets.range(from..).find_map(|(bucket, ())| {
+            let settings = config.settings.get(bucket)?;
             let rules = self.known.of(*bucket, settings)?;
             let is_in_force = rules.rules.iter().any(|rule| rule.is_enabled);
-            let bucket = is_in_force.then(|| config.buckets.values().find(|known| known.id == *bucket))??;
+            let bucket = is_in_force.then(|| config.bucket_by_id(*bucket))??;
             Some(Ruled { bucket: bucket.clone(), settings: settings.clone(), rules })
         })
     }

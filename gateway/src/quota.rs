@@ -144,7 +144,7 @@ impl Gateway {
             }
             Scope::Owner(owner) => {
                 let config = metadata.config();
-                let own = config.buckets.values().filter(|bucket| bucket.owner == *owner);
+                let own = config.buckets_of(owner).into_iter();
                 let own: Vec<BucketId> = own.map(|bucket| bucket.id).collect();
                 let used = metadata.usage(&own).await?;
                 Ok(used.map(|used| used.into_iter().fold(Usage::default(), Usage::plus)))

@@ -74,8 +74,7 @@ struct InBucket(BucketId);
 
 impl Authorise for InBucket {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
-        let bucket = config.buckets.values().find(|bucket| bucket.id == self.0);
-        bucket.cloned().ok_or(AccessError::NoSuchBucket)
+        config.bucket_by_id(self.0).cloned().ok_or(AccessError::NoSuchBucket)
     }
 }
 

@@ -16,8 +16,9 @@ mod store;
 mod table;
 
 pub use client::{
-    CommandTicket, Export, FlushWait, GroupStatus, JoinError, Lease, Metadata, MetadataConfig, MetadataError,
-    MetadataStatus, Reached, ReadTicket, ReplicaStatus, Replicas, Room, StripeTicket, Welcome, ask_to_join,
+    CommandTicket, ConfigScope, Export, FlushWait, GroupStatus, JoinError, Lease, Metadata, MetadataConfig,
+    MetadataError, MetadataStatus, Reached, ReadTicket, ReplicaStatus, Replicas, Room, StripeTicket, Welcome,
+    ask_to_join,
 };
 pub use net::{JoinToken, TokenError};
 pub use raft::RaftTiming;

@@ -87,6 +87,9 @@ pub const MANY_GROUPS: Level = LARGE_ANSWERS;
 /// From this level on groups of the metadata may be on some of its replicas, and move between them.
 pub const GROUPS_MOVE: Level = Level(3);
 
+/// From this level on buckets, users and their settings are distributed entry by entry and limited per owner, and need not fit into one message.
+pub const CONFIG_ENTRIES: Level = Level(4);
+
 /// An enum that is sent or stored, and how many variants it had when each level was complete, from [`Level::FIRST`] on.
 #[derive(Clone, Copy, Debug)]
 pub struct Grown(&'static [u32]);

@@ -20,6 +20,7 @@ pub mod rdma_token;
 pub mod record;
 mod remote;
 pub mod shard_service;
+pub mod shared_map;
 mod stripe;
 mod time_scale;
 mod version;
@@ -37,6 +38,7 @@ pub use log_limiter::{LogLimiter, SAID_AGAIN_AFTER};
 pub use manifest::{Body, Extent, Manifest, PartRef};
 pub use object::{BucketName, Checksum, ChecksumKind, ETag, Headers, NameError, ObjectKey};
 pub use remote::Remote;
+pub use shared_map::SharedMap;
 pub use stripe::{Override, StripeRow, shard_bytes};
 pub use time_scale::{Scaled, TimeScale, TimeScaleError};
 pub use version::{

@@ -47,10 +47,24 @@ pub const PART_BYTES_MIN: u64 = 5 << 20;
 pub const LIST_KEYS_MAX: usize = 1000;
 /// Longest access key of a user, bytes: what a login over RDMA can name.
 pub const ACCESS_KEY_BYTES_MAX: usize = 128;
-/// Most buckets of one user.
+/// Most buckets of one user. From level 4 on, a quota of buckets replaces it.
 pub const BUCKETS_PER_USER_MAX: usize = 1000;
-/// All buckets and users of a cluster, bytes: they are told in one message.
+/// Below level 4, all buckets and users of a cluster, bytes: they are sent in one message.
 pub const CONFIG_BYTES_MAX: usize = 3 << 20;
+
+// Replicas enforce the next six limits when they apply a command, so changing one needs a new level.
+/// Buckets, buckets with settings, access keys and identity documents of a cluster together.
+pub const CONFIG_ENTRIES_MAX: u64 = 1_000_000;
+/// Versions in the change log of buckets and users. A process that is further behind loads all of them again.
+pub const CONFIG_LOG_VERSIONS: u64 = 16_384;
+/// Lifecycle, notification, CORS and tag settings of one bucket, bytes. A document has to fit into a Raft entry.
+pub const BUCKET_SETTINGS_BYTES_MAX: usize = 1000 << 10;
+/// Settings of each bucket that do not count against its owner's limit, bytes.
+pub const BUCKET_ALLOWANCE_BYTES: usize = 16 << 10;
+/// Settings of all buckets of one owner beyond their allowances, bytes.
+pub const OWNER_SETTINGS_BYTES_MAX: u64 = 32 << 20;
+/// The same for root, who owns the buckets of all IAM users and roles.
+pub const ROOT_SETTINGS_BYTES_MAX: u64 = 256 << 20;
 
 /// Largest Raft entry, bytes.
 pub const RAFT_ENTRY_BYTES_MAX: usize = 1 << 20;

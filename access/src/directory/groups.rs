@@ -17,8 +17,8 @@ impl Directory {
 
     /// Who is in a group.
     pub fn members<'a>(&'a self, group: &Group) -> impl Iterator<Item = &'a User> {
-        let name = group.entity.name.to_ascii_lowercase();
-        self.users().filter(move |user| user.groups.contains(&name))
+        let members = self.indexes.members.of(&group.entity.name.to_ascii_lowercase());
+        members.filter_map(|name| self.users.get(name)).map(|entry| &entry.document)
     }
 
     /// The groups of a user.

@@ -119,7 +119,7 @@ impl Directory {
     /// Who a user is, by its name in lower case.
     pub(super) fn identity_of(&self, user: &str) -> Option<Arc<Identity>> {
         let entry = self.users.get(user)?;
-        entry.compiled.get_or_init(|| self.user_identity(&entry.document).map(Arc::new)).clone()
+        entry.compiled.get_or_init(&self.generation, || self.user_identity(&entry.document).map(Arc::new))
     }
 
     fn user_identity(&self, user: &User) -> Option<Identity> {
@@ -128,7 +128,7 @@ impl Directory {
             let Entry { document, compiled } = self.groups.get(group)?;
             let name = format!("group {}", document.entity.name);
             let read = || self.read_rights(&document.rights, &name);
-            policies.extend(compiled.get_or_init(read).as_ref()?.iter().cloned());
+            policies.extend(compiled.get_or_init(&self.generation, read)?);
         }
         let boundary = self.read_boundary(user.boundary.as_deref())?;
         Some(Identity { policies, boundary, ..Identity::user(user) })
@@ -196,7 +196,7 @@ impl Directory {
             let boundary = self.read_boundary(document.boundary.as_deref())?;
             Some(Arc::new(Identity { policies, boundary, ..Identity::new(principal) }))
         };
-        let mut identity = (**compiled.get_or_init(read).as_ref()?).clone();
+        let mut identity = Arc::unwrap_or_clone(compiled.get_or_init(&self.generation, read)?);
         identity.principal.arn =
             format!("arn:aws:sts::{ACCOUNT}:assumed-role/{}/{session}", document.entity.name);
         identity.principal.id = format!("{id}:{session}");
@@ -221,6 +221,8 @@ impl Directory {
 
     fn read_managed(&self, arn: &str) -> Option<Arc<Named>> {
         let Entry { document, compiled } = self.policy_entry(arn)?;
-        compiled.get_or_init(|| named(format!("policy {}", document.entity.name), document.text())).clone()
+        compiled.get_or_init(&self.generation, || {
+            named(format!("policy {}", document.entity.name), document.text())
+        })
     }
 }

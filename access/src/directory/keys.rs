@@ -6,9 +6,10 @@ use super::changes::{Birth, Changes, KeyChange};
 use super::documents::{Entity, User};
 use super::error::IamError;
 use super::identity::Identity;
+use super::indexes::Indexes;
 use super::names::is_user_name;
 use super::{Credential, Directory, Holding};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Most access keys of a user.
@@ -26,13 +27,10 @@ pub struct KeyView<'a> {
 }
 
 impl Directory {
-    /// Finds out who holds each key. `unread` are the names of users whose documents cannot be read: nobody knows what they may do.
-    pub(super) fn add_keys(&mut self, keys: &[Credential<'_>], unread: &BTreeSet<String>) {
-        let documents = self.users.iter();
-        let known = documents.flat_map(|(name, user)| user.document.keys.keys().map(move |key| (key, name)));
-        let known: HashMap<String, String> = known.map(|(key, name)| (key.clone(), name.clone())).collect();
+    /// Finds out who holds each key. `keys` are sorted, and include all that compete for a name with one of them.
+    pub(super) fn add_keys(&mut self, keys: &[Credential<'_>], indexes: &Indexes) {
         let mut names: BTreeMap<String, usize> = BTreeMap::new();
-        for key in keys.iter().filter(|key| !key.is_root && !known.contains_key(key.access_key)) {
+        for key in keys.iter().filter(|key| indexes.is_unlisted(key)) {
             *names.entry(key.display_name.to_ascii_lowercase()).or_default() += 1;
         }
         for key in keys {
@@ -40,9 +38,10 @@ impl Directory {
             let user = if key.is_root {
                 self.roots.insert(key.access_key.to_owned(), Arc::new(Identity::root(key.access_key)));
                 None
-            } else if let Some(name) = known.get(key.access_key) {
+            } else if let Some(name) = indexes.listed_by.of(key.access_key).last() {
                 Some(name.clone())
-            } else if unread.contains(&name) {
+            } else if indexes.unreadable.contains_key(&name) {
+                // Nobody knows what this user may do.
                 continue;
             } else {
                 let is_unique = names.get(&name) == Some(&1) && !self.users.contains_key(&name);
@@ -66,10 +65,11 @@ impl Directory {
         let user = User { entity, keys, owner: Some(access_key.to_owned()), ..User::default() };
         let mut place = name.to_ascii_lowercase();
         if self.users.contains_key(&place) {
-            // Two access keys may differ in the case of their letters alone. No call can name this one.
-            place = format!("{place}/{access_key}");
+            // Two access keys may differ in the case of their letters alone. The upper case keeps any other name from matching this one.
+            place = format!("{place}/KEY/{access_key}");
         }
         self.users.insert(place.clone(), user.into());
+        self.indexes.implicit_users.insert(access_key.to_owned(), place.clone());
         place
     }
 

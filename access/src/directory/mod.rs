@@ -1,7 +1,7 @@
 //! Who there is: users with their keys, groups and policies, roles, and whose tokens count.
 //!
 //! A directory is made of one version of the cluster's access keys and documents, and never changes: a change is decided over it
-//! ([`Changes`]), and done where both are kept. Policies are read when somebody is first asked for who has them.
+//! ([`Changes`]), and done where both are kept. The next version shares all that did not change. Policies are parsed on first use.
 
 mod account;
 mod changes;
@@ -9,6 +9,7 @@ mod documents;
 mod error;
 mod groups;
 mod identity;
+mod indexes;
 mod keys;
 mod names;
 mod policies;
@@ -16,6 +17,7 @@ mod rights;
 mod roles;
 #[cfg(test)]
 mod tests;
+mod update;
 mod users;
 
 pub use changes::{Birth, Changes, KeyChange};
@@ -33,8 +35,9 @@ pub use users::Naming;
 
 use crate::{Named, Session};
 use identity::Sessions;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock};
+use indexes::Indexes;
+use std::sync::{Arc, PoisonError, RwLock};
+use tenfour_types::SharedMap;
 
 /// An access key and who holds it, as the cluster knows it.
 #[derive(Clone, Copy, Debug)]
@@ -53,17 +56,38 @@ pub struct Credential<'a> {
 #[derive(Debug)]
 struct Entry<D, C> {
     document: D,
-    compiled: OnceLock<C>,
+    compiled: Compiled<C>,
+}
+
+/// Identifies a directory by the address of its allocation.
+type Generation = Arc<()>;
+
+/// A value that may depend on other documents. Entries are shared between directories, so it is only valid for the one that computed it.
+#[derive(Debug)]
+struct Compiled<C>(RwLock<Option<(Generation, C)>>);
+
+impl<C: Clone> Compiled<C> {
+    fn get_or_init(&self, generation: &Generation, compile: impl FnOnce() -> C) -> C {
+        if let Some((of, value)) = &*self.0.read().unwrap_or_else(PoisonError::into_inner)
+            && Arc::ptr_eq(of, generation)
+        {
+            return value.clone();
+        }
+        let value = compile();
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) =
+            Some((Arc::clone(generation), value.clone()));
+        value
+    }
 }
 
 impl<D, C> From<D> for Entry<D, C> {
     fn from(document: D) -> Self {
-        Self { document, compiled: OnceLock::new() }
+        Self { document, compiled: Compiled(RwLock::new(None)) }
     }
 }
 
 /// By names in lower case.
-type Entries<D, C> = BTreeMap<String, Entry<D, C>>;
+type Entries<D, C> = SharedMap<String, Entry<D, C>>;
 
 /// A managed policy.
 type PolicyEntry = Entry<ManagedPolicy, Option<Arc<Named>>>;
@@ -74,11 +98,13 @@ pub struct Directory {
     users: Entries<User, Option<Arc<Identity>>>,
     groups: Entries<Group, Option<Vec<Arc<Named>>>>,
     roles: Entries<Role, Option<Arc<Identity>>>,
-    policies: BTreeMap<String, PolicyEntry>,
-    providers: BTreeMap<String, OidcProvider>,
+    policies: SharedMap<String, PolicyEntry>,
+    providers: SharedMap<String, OidcProvider>,
     account: Account,
-    keys: BTreeMap<String, Holding>,
-    roots: BTreeMap<String, Arc<Identity>>,
+    keys: SharedMap<String, Holding>,
+    roots: SharedMap<String, Arc<Identity>>,
+    indexes: Indexes,
+    generation: Generation,
     sessions: Sessions,
 }
 
@@ -90,44 +116,7 @@ struct Holding {
     is_enabled: bool,
 }
 
-/// The documents of a kind, by names in lower case, and the names of those that nobody can read.
-fn read<D: Document, E: From<D>>(
-    documents: &BTreeMap<String, String>,
-) -> (BTreeMap<String, E>, BTreeSet<String>) {
-    let prefix = format!("{}/", D::KIND);
-    let of_kind =
-        documents.range(prefix.clone()..).map_while(|(name, text)| Some((name.strip_prefix(&prefix)?, text)));
-    let (mut read, mut unread) = (BTreeMap::new(), BTreeSet::new());
-    for (name, text) in of_kind {
-        match serde_json::from_str::<D>(text) {
-            Ok(document) => drop(read.insert(name.to_owned(), document.into())),
-            Err(_) => drop(unread.insert(name.to_owned())),
-        }
-    }
-    (read, unread)
-}
-
 impl Directory {
-    /// From the cluster's access keys, and IAM's documents by their names.
-    pub fn read<'a>(
-        keys: impl Iterator<Item = Credential<'a>>,
-        documents: &BTreeMap<String, String>,
-    ) -> Self {
-        let (users, unread) = read::<User, Entry<User, _>>(documents);
-        let account = documents.get(&key::<Account>("settings"));
-        let mut directory = Self {
-            users,
-            groups: read::<Group, _>(documents).0,
-            roles: read::<Role, _>(documents).0,
-            policies: read::<ManagedPolicy, _>(documents).0,
-            providers: read::<OidcProvider, _>(documents).0,
-            account: account.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default(),
-            ..Self::default()
-        };
-        directory.add_keys(&keys.collect::<Vec<_>>(), &unread);
-        directory
-    }
-
     /// Who holds an access key that is enabled.
     pub fn of_key(&self, access_key: &str) -> Option<Arc<Identity>> {
         let holding = self.keys.get(access_key).filter(|holding| holding.is_enabled)?;

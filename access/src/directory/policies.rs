@@ -88,15 +88,7 @@ impl Directory {
 
     /// How many users, groups and roles have a policy, and how many are bounded by it.
     pub fn uses(&self, arn: &str) -> (usize, usize) {
-        let rights = self.users().map(|user| &user.rights);
-        let rights = rights.chain(self.groups().map(|group| &group.rights));
-        let rights = rights.chain(self.roles().map(|role| &role.rights));
-        let boundaries =
-            self.users().map(|user| &user.boundary).chain(self.roles().map(|role| &role.boundary));
-        (
-            rights.filter(|rights| rights.attached.contains(arn)).count(),
-            boundaries.filter(|boundary| boundary.as_deref() == Some(arn)).count(),
-        )
+        self.indexes.uses.get(arn).copied().unwrap_or_default()
     }
 
     /// Makes a policy.

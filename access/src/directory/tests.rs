@@ -3,6 +3,7 @@
 use super::*;
 use crate::session::SessionOf;
 use crate::{Context, PrincipalKind, Request, Rules, decide};
+use std::collections::{BTreeMap, BTreeSet};
 
 const READ: &str =
     r#"{"Version":"2012-10-17","Statement":{"Effect":"Allow","Action":"s3:GetObject","Resource":"*"}}"#;

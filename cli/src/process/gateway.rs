@@ -11,7 +11,7 @@ use super::{
     ProcessArguments, Shutdown, ShutdownSignals, allow_descriptors, announce_ready, logging, replicas,
 };
 use crate::config::{EventsSection, GatewayFile, ProxiesSection, defaults, master_keys, services};
-use crate::connect::{READY_DEADLINE, connect_within};
+use crate::connect::{READY_DEADLINE, connect_scope_within};
 use crate::hosts::{parse_ip, to_listen, to_listen_for_others};
 use crate::units::Period;
 use anyhow::{Context, Result, bail};
@@ -27,6 +27,7 @@ use tenfour_gateway::rdma::token::TokenConfig;
 use tenfour_gateway::rdma::{DOOR_BYTES_MIN, RdmaConfig};
 use tenfour_gateway::trace::Tracer;
 use tenfour_gateway::{EtagKind, Gateway, GatewayConfig};
+use tenfour_metadata::ConfigScope;
 use tenfour_rdma::{Endpoint, Fabric, Provider};
 use tenfour_types::{HostPort, Scaled};
 use tokio::sync::watch;
@@ -94,7 +95,8 @@ async fn start(
     config: GatewayConfig,
     signals: &mut ShutdownSignals,
 ) -> Result<Option<Gateway>> {
-    let connect = async || connect_within(&file.cluster, READY_DEADLINE.scaled()).await;
+    let connect =
+        async || connect_scope_within(&file.cluster, ConfigScope::Slots, READY_DEADLINE.scaled()).await;
     tokio::select! {
         _ = signals.recv() => return Ok(None),
         metadata = connect_when_ready(connect) => drop(metadata?),

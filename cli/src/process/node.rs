@@ -8,15 +8,15 @@ use super::unconfigured_targets::{UnconfiguredTargets, kept};
 use super::waiting::{connect_when_ready, until_answered};
 use super::{ProcessArguments, allow_descriptors, announce_ready, logging, replicas, shutdown_signal};
 use crate::config::NodeFile;
-use crate::connect::{READY_DEADLINE, connect_within};
+use crate::connect::{READY_DEADLINE, connect_scope_within};
 use crate::units::now_ms;
 use anyhow::{Context, Result, bail};
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata::Metadata;
 use tenfour_metadata::api::cluster::{DiskOut, Heartbeat};
+use tenfour_metadata::{ConfigScope, Metadata};
 use tenfour_node::{
     CollectConfig, Collector, Node, NodeConfig, Repair, RepairConfig, Scrub, ScrubConfig, StartError,
     TargetConfig, one_comes,
@@ -44,7 +44,8 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
     allow_descriptors(file.targets.len() * DESCRIPTORS_PER_TARGET);
     let id = NodeId(file.id);
     let mut ending = pin!(shutdown_signal(arguments.end_with_stdin));
-    let connect = async || connect_within(&file.cluster, READY_DEADLINE.scaled()).await;
+    let connect =
+        async || connect_scope_within(&file.cluster, ConfigScope::Slots, READY_DEADLINE.scaled()).await;
     let connected = async {
         tokio::select! {
             asked = ending.as_mut() => Err(asked),

@@ -116,8 +116,7 @@ impl Delivery {
     /// Whether there can be events.
     fn is_wanted(&self) -> bool {
         let config = self.gateway.metadata().config();
-        !self.paces.is_empty()
-            || config.settings.values().any(|settings| settings.documents.contains_key(DOCUMENT))
+        !self.paces.is_empty() || !config.buckets_with(DOCUMENT).is_empty()
     }
 
     /// Notes what came of a page; says whether there may be another at once.
@@ -229,7 +228,8 @@ fn rank(living: &[LeaseId], mine: LeaseId, (group, target): &Name) -> u32 {
 fn is_named(gateway: &Gateway, target: &str) -> bool {
     let config = gateway.metadata().config();
     let is_it = |rule: &Rule| parse_arn(&rule.arn).is_some_and(|(name, _)| name == target);
-    let mut rules = config.settings.values().filter_map(|settings| Rules::of(settings));
+    let buckets = config.buckets_with(DOCUMENT);
+    let mut rules = buckets.keys().filter_map(|bucket| Rules::of(config.settings.get(bucket)?));
     rules.any(|rules| rules.0.iter().any(is_it))
 }
 

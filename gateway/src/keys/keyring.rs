@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tenfour_encryption::{DataKey, WrappingKey};
 use tenfour_metadata::api::Config;
+use tenfour_types::SharedMap;
 
 /// The key that wraps the data keys of SSE-S3, and of SSE-KMS where a request names none. It is made when it is first needed.
 pub const DEFAULT_KEY: &str = "default";
@@ -91,7 +92,7 @@ impl Keyring {
         config.memo.of(|| Self::read(&config.identities.documents))
     }
 
-    fn read(documents: &BTreeMap<String, String>) -> Self {
+    fn read(documents: &SharedMap<String, String>) -> Self {
         let mut ring = Self::default();
         for (name, text) in documents.range(PREFIX.to_owned()..) {
             let Some(id) = name.strip_prefix(PREFIX) else { break };

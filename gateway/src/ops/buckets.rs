@@ -29,9 +29,9 @@ pub async fn list<B: Backend>(backend: &B, who: &Requester) -> Result<(User, Vec
     }
     let config = backend.refresh_config().await?;
     let user = account(&config, &*who.may(&config, "s3:ListAllMyBuckets", "*")?)?;
-    let mine = |bucket: &&Bucket| user.root || bucket.owner == user.access_key;
-    let buckets = config.buckets.values().filter(mine).cloned().collect();
-    Ok((user, buckets))
+    let buckets =
+        if user.root { config.buckets.values().collect() } else { config.buckets_of(&user.access_key) };
+    Ok((user, buckets.into_iter().cloned().collect()))
 }
 
 /// Creates a bucket, which begins with settings: this user's, or root's when it has none of its own.

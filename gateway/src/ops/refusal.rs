@@ -283,7 +283,9 @@ impl From<ClusterRefusal> for Refusal {
                 let text = "Versioning must be 'Enabled' on the bucket to apply a Object Lock configuration";
                 custom("InvalidBucketState", 409, text)
             }
-            ClusterRefusal::SettingTooLong => refusal("EntityTooLarge", error.to_string()),
+            ClusterRefusal::SettingTooLong
+            | ClusterRefusal::BucketSettingsTooLarge
+            | ClusterRefusal::OwnerSettingsFull { .. } => refusal("EntityTooLarge", error.to_string()),
             other => refusal("InternalError", other.to_string()),
         }
     }

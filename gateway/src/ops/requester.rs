@@ -114,20 +114,32 @@ impl Arrival {
 
 /// Everybody whom a version of the cluster's users knows.
 pub fn directory(config: &Config) -> Arc<Directory> {
-    config.memo.of(|| {
-        let keys = config.users.values().map(|user| Credential {
-            access_key: &user.access_key,
-            display_name: &user.display_name,
-            is_enabled: user.enabled,
-            is_root: user.root,
-        });
-        Directory::read(keys, &config.identities.documents)
+    config.derive(|known: &Arc<Directory>, other| {
+        let keys = other.users.diff(&config.users);
+        let mut keys =
+            keys.map(|(access_key, _, user)| (access_key.as_str(), user.map(credential))).peekable();
+        let documents = other.identities.documents.diff(&config.identities.documents);
+        let mut documents =
+            documents.map(|(name, _, text)| (name.as_str(), text.map(String::as_str))).peekable();
+        if keys.peek().is_none() && documents.peek().is_none() {
+            return Arc::clone(known);
+        }
+        Arc::new(known.updated(keys, documents))
     })
+}
+
+fn credential(user: &User) -> Credential<'_> {
+    Credential {
+        access_key: &user.access_key,
+        display_name: &user.display_name,
+        is_enabled: user.enabled,
+        is_root: user.root,
+    }
 }
 
 /// The cluster's administrator: whose buckets are that nobody else owns.
 pub fn root(config: &Config) -> Option<&User> {
-    config.users.values().find(|user| user.root)
+    directory(config).root_keys().find_map(|key| config.users.get(key.access_key))
 }
 
 /// Who signed nothing.

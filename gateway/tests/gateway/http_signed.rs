@@ -78,7 +78,8 @@ async fn making_a_bucket_again_succeeds_in_the_first_region_alone() {
     assert_eq!((made.status, &made.headers["location"]), (StatusCode::OK, &"/photos".parse().unwrap()));
     assert_eq!(again(BOB).await.code(), "BucketAlreadyExists");
     world.model.change(|config| {
-        config.buckets.values_mut().for_each(|bucket| bucket.state = BucketState::Closing);
+        config.buckets.get_mut(&tenfour_types::BucketName::new("photos").unwrap()).unwrap().state =
+            BucketState::Closing;
     });
     assert_eq!(again(ALICE).await.code(), "OperationAborted", "it is being removed");
     world.stop().await;

@@ -35,5 +35,6 @@ mod native_encryption;
 mod native_front;
 mod native_versions;
 mod pipeline;
+mod settings_limits;
 mod support;
 mod tokens;

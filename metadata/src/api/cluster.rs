@@ -6,6 +6,7 @@
 
 #![allow(clippy::large_enum_variant)] // An answer lives from its decoder to whoever asked, and is never kept.
 
+mod config;
 mod identities;
 mod locations;
 mod quota;
@@ -14,6 +15,7 @@ mod settings;
 mod splitting;
 
 pub use crate::api::progress::{CollectProgress, DiskOut, RepairProgress, ScrubProgress};
+pub use config::{Config, ConfigBatch, ConfigEntry, ConfigKey};
 pub use identities::{IDENTITY_BYTES_MAX, Identities, IdentityChange};
 pub use locations::{GroupMove, Location, Locations};
 pub use quota::Quota;
@@ -25,7 +27,6 @@ use crate::api::backup::{BACKUP_HOLDER, BackupInfo, BackupSeries, Backups, Finis
 use crate::api::delta::Delta;
 use crate::api::index::{Share, SlotMove};
 use crate::api::level::LevelStatus;
-use crate::api::memo::Memo;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -420,35 +421,6 @@ impl std::fmt::Debug for User {
     }
 }
 
-/// What every request is checked against.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Config {
-    /// Rises with every change.
-    pub version: ConfigVersion,
-    /// By name.
-    pub buckets: BTreeMap<BucketName, Bucket>,
-    /// By access key.
-    pub users: BTreeMap<String, User>,
-    /// The metadata group of each of the 1,024 key slots.
-    pub slots: Vec<MetaGroupId>,
-    /// Of the buckets that have any.
-    pub settings: BTreeMap<BucketId, Arc<BucketSettings>>,
-    /// Who there is beside users with one key, and what they may do.
-    pub identities: Arc<Identities>,
-    /// Since when the index groups are those that the slots name, and how they came.
-    pub grouping: Grouping,
-    /// What was made of all that.
-    #[serde(skip)]
-    pub memo: Memo,
-}
-
-impl Config {
-    /// How a bucket treats its objects.
-    pub fn settings_of(&self, bucket: BucketId) -> Arc<BucketSettings> {
-        self.settings.get(&bucket).cloned().unwrap_or_default()
-    }
-}
-
 /// A linearizable read of group 0.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ClusterQuery {
@@ -506,6 +478,18 @@ pub enum ClusterQuery {
     BackupSeries,
     /// Which replicas have which index group.
     Locations,
+    /// A page of all entries of the config.
+    ConfigPage {
+        /// The last key of the previous page.
+        after: Option<ConfigKey>,
+    },
+    /// The entries of the config that changed after a version.
+    ConfigUpdates {
+        /// The caller's version.
+        known: ConfigVersion,
+    },
+    /// The version of the config and its slots.
+    ConfigSlots,
 }
 
 /// The answer to a [`ClusterQuery`].
@@ -552,6 +536,11 @@ pub enum ClusterAnswer {
     BackupSeries(BackupSeries),
     /// To `Locations`; `None`: every replica has every group.
     Locations(Option<Locations>),
+    /// To `ConfigPage`, `ConfigUpdates` and `ConfigSlots`; `None` if the change log does not reach back to the caller's version.
+    ConfigBatch(Option<ConfigBatch>),
+    /// To `Config`, `ConfigSince` and `ConfigChangesSince` from [`CONFIG_ENTRIES`](tenfour_types::level::CONFIG_ENTRIES) on: the config may not
+    /// fit into a response.
+    ConfigIsPaged,
 }
 
 /// What an operator says of how fast slots move when nothing is lost.

@@ -13,6 +13,11 @@ pub struct Memo(RwLock<Vec<(TypeId, Arc<dyn Any + Send + Sync>)>>);
 impl Memo {
     /// What was made before, or is made now.
     pub fn of<T: Send + Sync + 'static>(&self, make: impl FnOnce() -> T) -> Arc<T> {
+        self.shared(|| Arc::new(make()))
+    }
+
+    /// Like [`Memo::of`], for a value that other memos may hold too.
+    pub(crate) fn shared<T: Send + Sync + 'static>(&self, make: impl FnOnce() -> Arc<T>) -> Arc<T> {
         let id = TypeId::of::<T>();
         let find = |made: &[(TypeId, Arc<dyn Any + Send + Sync>)]| {
             let found = made.iter().find(|(known, _)| *known == id);
@@ -21,7 +26,7 @@ impl Memo {
         if let Some(found) = find(&self.0.read()) {
             return found;
         }
-        let value = Arc::new(make());
+        let value = make();
         let mut made = self.0.write();
         find(&made).unwrap_or_else(|| {
             made.push((id, value.clone()));

@@ -5,7 +5,7 @@
 //!
 //! Of a map or config that is known but for its last changes only these are sent: a thousand processes ask for them at the same moment.
 
-use crate::api::{ClusterAnswer, ClusterQuery, Config, Delta};
+use crate::api::{ClusterAnswer, ClusterQuery};
 use crate::client::{Metadata, MetadataError, Shared, unreadable};
 use crate::net::Kind;
 use std::sync::{Arc, Weak};
@@ -101,44 +101,12 @@ impl Metadata {
         }
     }
 
-    /// The newest config, linearizably, if it is newer than this handle's.
-    pub(super) async fn newer_config(&self) -> Result<Option<Arc<Config>>, MetadataError> {
-        let known: Arc<Config> = self.config();
-        let version: ConfigVersion = known.version;
-        let mut query = ClusterQuery::ConfigChangesSince { known: version };
-        if CLUSTER_QUERIES.level_of(&query) > self.level() || version == ConfigVersion::default() {
-            query = ClusterQuery::ConfigSince { known: version };
-        }
-        let mut answer: ClusterAnswer = self.cluster_query(query).await?;
-        if let ClusterAnswer::ConfigChanges(steps) = &answer {
-            if let Some(config) = changed(&known, steps) {
-                return Ok(Some(Arc::new(config)));
-            }
-            tracing::warn!(%version, "the changes do not fit these buckets and users: all of them are read");
-            answer = self.cluster_query(ClusterQuery::ConfigSince { known: version }).await?;
-        }
-        match answer {
-            ClusterAnswer::Config(config) => Ok(Some(config)),
-            ClusterAnswer::ConfigIsNewest => Ok(None),
-            _ => Err(unreadable()),
-        }
-    }
-
     async fn whole_map(&self, known: Epoch) -> Result<Option<Arc<ClusterMap>>, MetadataError> {
         match self.cluster_query(ClusterQuery::Map { known }).await? {
             ClusterAnswer::Map(map) => Ok(map),
             _ => Err(unreadable()),
         }
     }
-}
-
-/// `None` when the steps do not lead on from this config.
-fn changed(config: &Config, steps: &[Arc<Delta>]) -> Option<Config> {
-    let mut bytes: Vec<u8> = postcard::to_stdvec(config).ok()?;
-    for step in steps {
-        bytes = step.apply(&bytes)?;
-    }
-    postcard::from_bytes(&bytes).ok()
 }
 
 async fn poll(link: &crate::net::Link, known: (Epoch, ConfigVersion)) -> Option<(Epoch, ConfigVersion)> {

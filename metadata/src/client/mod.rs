@@ -4,6 +4,7 @@
 //! under. A command whose outcome is not known when the deadline passes is reported as [`MetadataError::OutcomeUnknown`], never
 //! as failed.
 
+mod config;
 mod export;
 mod follow;
 mod groups;
@@ -18,6 +19,7 @@ mod replicas;
 mod route;
 pub mod status;
 
+pub use config::ConfigScope;
 pub use export::{Export, Reached};
 pub use join::{JoinError, Welcome, ask_to_join};
 pub use lease::{CommandTicket, Lease, ReadTicket, StripeTicket};
@@ -26,8 +28,8 @@ pub use quota::Room;
 pub use replicas::Replicas;
 pub use status::{GroupStatus, MetadataStatus, ReplicaStatus};
 
-use crate::api::cluster::{Heartbeat, HeartbeatAnswer};
-use crate::api::{ClusterAnswer, ClusterCommand, ClusterQuery, ClusterReply, Config, ReadAt};
+use crate::api::cluster::{BucketChange, Heartbeat, HeartbeatAnswer};
+use crate::api::{ClusterAnswer, ClusterCommand, ClusterQuery, ClusterRefusal, ClusterReply, Config, ReadAt};
 use crate::net::Kind;
 use crate::raft_types::ClusterEnvelope;
 use arc_swap::ArcSwap;
@@ -38,10 +40,11 @@ use std::sync::atomic::AtomicU16;
 use std::time::Duration;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::ClusterKey;
-use tenfour_types::level::{CLUSTER_COMMANDS, CLUSTER_QUERIES};
+use tenfour_types::level::{CLUSTER_COMMANDS, CLUSTER_QUERIES, CONFIG_ENTRIES};
+use tenfour_types::limits::BUCKET_SETTINGS_BYTES_MAX;
 use tenfour_types::{ClusterId, CommandId, Epoch, HostPort, LeaseId, Level, MetaGroupId, Scaled};
 use thiserror::Error;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 
 /// A heartbeat is given up after this.
 const HEARTBEAT_DEADLINE: Duration = Duration::from_millis(1500);
@@ -116,6 +119,9 @@ struct Shared {
     /// Of the map, for who waits for the next one.
     epoch: watch::Sender<Epoch>,
     config: ArcSwap<Config>,
+    scope: ConfigScope,
+    /// Held while all pages of the config are loaded.
+    loading: Mutex<()>,
     replicas: watch::Sender<Replicas>,
     /// Only rises.
     level: AtomicU16,
@@ -124,8 +130,16 @@ struct Shared {
 impl Metadata {
     /// Finds the cluster, reads its map and config, and follows them from then on.
     pub fn connect(config: MetadataConfig) -> BoxFuture<'static, Result<Self, MetadataError>> {
+        Self::connect_with(config, ConfigScope::Full)
+    }
+
+    /// Like [`Metadata::connect`], but loads and follows only `scope` of the config.
+    pub fn connect_with(
+        config: MetadataConfig,
+        scope: ConfigScope,
+    ) -> BoxFuture<'static, Result<Self, MetadataError>> {
         Box::pin(async move {
-            let this = Self::unconnected(&config);
+            let this = Self::unconnected_with(&config, scope);
             this.refresh_config().await?;
             this.refresh_map().await?;
             this.refresh_level().await?;
@@ -134,13 +148,19 @@ impl Metadata {
         })
     }
 
-    /// A handle that has not asked anything yet, whose map and config are empty and stay so unless they are refreshed.
+    /// A handle that has not asked anything yet, whose map and config are empty and stay so unless they are refreshed. Of the config it loads only the slots.
     pub(crate) fn unconnected(config: &MetadataConfig) -> Self {
+        Self::unconnected_with(config, ConfigScope::Slots)
+    }
+
+    pub(crate) fn unconnected_with(config: &MetadataConfig, scope: ConfigScope) -> Self {
         let shared = Shared {
             router: Router::new(config),
             map: ArcSwap::from_pointee(ClusterMap::default()),
             epoch: watch::Sender::default(),
             config: ArcSwap::from_pointee(Config::default()),
+            scope,
+            loading: Mutex::default(),
             replicas: watch::Sender::default(),
             level: AtomicU16::new(Level::FIRST.0),
         };
@@ -175,18 +195,23 @@ impl Metadata {
         self.shared.config.load_full()
     }
 
-    /// Buckets, users and slots as they are now, linearizably. They travel only when they have changed.
-    pub async fn refresh_config(&self) -> Result<Arc<Config>, MetadataError> {
-        if let Some(config) = self.newer_config().await? {
-            replace_if_newer(&self.shared.config, config, |config| config.version);
-        }
-        Ok(self.config())
-    }
-
     /// A command for group 0; answered after its fences are committed in every index group. Sent again under the same
     /// (random) id when a leader is lost, so it happens once.
     pub async fn cluster(&self, command: ClusterCommand) -> Result<ClusterReply, MetadataError> {
         self.allow(CLUSTER_COMMANDS.level_of(&command)).await?;
+        // Such a document might not fit into a Raft entry, so the state machine would never see it.
+        if let ClusterCommand::ChangeBucket {
+            change: BucketChange::Document { text: Some(text), .. }, ..
+        } = &command
+            && text.len() > BUCKET_SETTINGS_BYTES_MAX
+        {
+            let has_old_limits = self.level() < CONFIG_ENTRIES;
+            return Ok(Err(if has_old_limits {
+                ClusterRefusal::SettingTooLong
+            } else {
+                ClusterRefusal::BucketSettingsTooLarge
+            }));
+        }
         let id = CommandId { lease: LeaseId(0), sequence: rand::random() };
         self.cluster_as(Some(id), command).await
     }

@@ -12,7 +12,7 @@ use crate::raft::{Machine, Tables, tables_folder};
 use crate::raft_types::{BatchBuilder, ClusterEnvelope, Entry, LogId, Replies};
 use crate::server::cluster::{Cluster, LastHeartbeat};
 use crate::server::leader::detector::{SilenceLimits, judge};
-use crate::state::query_index;
+use crate::state::{pending_fences, query_index};
 use crate::store::{Database, StoreError};
 use crate::table::{FjallStore, Scan, Space, Table, TableError, Visit, write_snapshot};
 use openraft::CommittedLeaderId;
@@ -23,8 +23,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_types::MetaGroupId;
 use tenfour_types::limits::{NODE_DOWN_AFTER_MS, NODE_OUT_AFTER_MS, NODE_SUSPECT_AFTER_MS};
+use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId};
 
 /// The index group that is filled.
 pub const INDEX_GROUP: MetaGroupId = MetaGroupId(1);
@@ -131,7 +131,7 @@ pub struct ClusterGroup {
 }
 
 impl ClusterGroup {
-    /// Begins an empty one in a folder.
+    /// Opens the tables in a folder, or creates empty ones.
     pub fn open(folder: &Path) -> io::Result<Self> {
         let log = Arc::new(Database::open(&folder.join("log")).map_err(StoreError::into_io)?);
         let tables = Tables::open(0, &log, folder).map_err(io::Error::other)?;
@@ -144,6 +144,25 @@ impl ClusterGroup {
     pub fn apply(&mut self, commands: &[ClusterCommand]) -> io::Result<Duration> {
         let envelope = |command: &ClusterCommand| ClusterEnvelope { id: None, command: command.clone() };
         self.group.apply(&commands.iter().map(envelope).collect::<Vec<_>>())
+    }
+
+    /// Applies the pending fences to the cluster's only index group, as the leader would.
+    pub fn carry_fences(&mut self, index: &mut IndexGroup) -> io::Result<()> {
+        let pending = self.group.machine.read(|table, _| pending_fences(table, INDEX_GROUP, usize::MAX));
+        let pending = pending.map_err(io::Error::other)?;
+        let Some(&(last, _)) = pending.last() else { return Ok(()) };
+        let envelope = |(number, fence)| Envelope {
+            id: CommandId { lease: LeaseId(0), sequence: number },
+            config: ConfigVersion(u64::MAX),
+            command: IndexCommand::Fence { number, fence },
+        };
+        index.apply(&pending.into_iter().map(envelope).collect::<Vec<_>>())?;
+        self.apply(&[ClusterCommand::FenceDone { group: INDEX_GROUP, number: last }]).map(drop)
+    }
+
+    /// Makes everything durable.
+    pub fn checkpoint(&self) -> io::Result<()> {
+        self.group.machine.tables().checkpoint().map_err(io::Error::other)
     }
 
     /// What each replica does with every entry of the group: it decodes what has changed.

@@ -14,8 +14,9 @@ use crate::server::history::History;
 use crate::server::levels::Levels;
 use crate::server::repair_rate::RepairRate;
 use crate::state::{
-    ClusterOverview, backup_series, backups, backups_before, cluster_config, cluster_map, locations, pace,
-    query_cluster, removed_numbers, splits, was_removed,
+    ClusterOverview, backup_series, backups, backups_before, cluster_config, cluster_config_after,
+    cluster_map, config_page, config_slots, config_updates, locations, pace, query_cluster, removed_numbers,
+    splits, was_removed,
 };
 use crate::table::{Table, TableError};
 use parking_lot::Mutex;
@@ -24,6 +25,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_types::figures::DiskFigures;
+use tenfour_types::level::CONFIG_ENTRIES;
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{ConfigVersion, Epoch, LeaseId, NodeId, TargetId};
 use tokio::sync::watch;
@@ -101,9 +103,25 @@ impl Cluster {
     ) -> Result<ClusterAnswer, TableError> {
         let view = self.decode(table, applied)?;
         Ok(match query {
-            ClusterQuery::ConfigSince { known } if view.config.version <= known => {
+            ClusterQuery::ConfigSince { known } | ClusterQuery::ConfigChangesSince { known }
+                if view.config.version <= known =>
+            {
                 ClusterAnswer::ConfigIsNewest
             }
+            ClusterQuery::Config
+            | ClusterQuery::ConfigSince { .. }
+            | ClusterQuery::ConfigChangesSince { .. }
+                if view.overview.level >= CONFIG_ENTRIES =>
+            {
+                ClusterAnswer::ConfigIsPaged
+            }
+            ClusterQuery::ConfigPage { after } => {
+                ClusterAnswer::ConfigBatch(Some(config_page(table, after.as_ref())?))
+            }
+            ClusterQuery::ConfigUpdates { known } => {
+                ClusterAnswer::ConfigBatch(config_updates(table, known)?)
+            }
+            ClusterQuery::ConfigSlots => ClusterAnswer::ConfigBatch(Some(config_slots(table)?)),
             ClusterQuery::Config | ClusterQuery::ConfigSince { .. } => {
                 ClusterAnswer::Config(Arc::clone(&view.config))
             }
@@ -116,9 +134,6 @@ impl Cluster {
                 Some(steps) => ClusterAnswer::MapChanges(steps),
                 None => ClusterAnswer::Map(Some(Arc::clone(&view.map))),
             },
-            ClusterQuery::ConfigChangesSince { known } if view.config.version <= known => {
-                ClusterAnswer::ConfigIsNewest
-            }
             ClusterQuery::ConfigChangesSince { known } => match self.history.lock().config_since(known) {
                 Some(steps) => ClusterAnswer::ConfigChanges(steps),
                 None => ClusterAnswer::Config(Arc::clone(&view.config)),
@@ -205,8 +220,9 @@ impl Cluster {
             Some(known) => Arc::clone(&known.map),
             None => cluster_map(table)?,
         };
-        let config = match known.as_ref().filter(|_| !changed.config) {
-            Some(known) => Arc::clone(&known.config),
+        let config = match &known {
+            Some(known) if !changed.config => Arc::clone(&known.config),
+            Some(known) => cluster_config_after(table, &known.config)?,
             None => cluster_config(table)?,
         };
         let (pace, splits, locations) = (pace(table)?, splits(table)?, locations(table)?);
@@ -217,7 +233,9 @@ impl Cluster {
         if kept.as_ref().is_none_or(|kept| kept.applied < applied) {
             if let Some(kept) = kept {
                 history.add_map(&kept.map, &view.map);
-                history.add_config(&kept.config, &view.config);
+                if view.overview.level < CONFIG_ENTRIES {
+                    history.add_config(&kept.config, &view.config);
+                }
             }
             *self.view.lock() = Some(Arc::clone(&view));
         }

@@ -115,6 +115,14 @@ pub(super) mod tag {
     pub(in crate::state) const FULL_BACKUPS: u8 = 60;
     /// Cluster group: the `Locations`, once groups need not be on all replicas.
     pub(in crate::state) const LOCATIONS: u8 = 61;
+    /// Cluster group: config version → the `ConfigKey`s that it changed.
+    pub(in crate::state) const CONFIG_LOG: u8 = 70;
+    /// Cluster group: the number of entries of the config.
+    pub(in crate::state) const ENTRY_COUNT: u8 = 71;
+    /// Cluster group: bucket → its name.
+    pub(in crate::state) const BUCKET_ID: u8 = 72;
+    /// Cluster group: access key → the `Usage` of the buckets that it owns.
+    pub(in crate::state) const OWNER_USAGE: u8 = 73;
 }
 
 /// Rows of `Space::Uploads`: the first byte says which.

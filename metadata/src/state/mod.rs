@@ -15,8 +15,9 @@ mod tests;
 
 pub use cluster::{
     ClusterOverview, InUse, apply_cluster, backup_series, backups, backups_before, cluster_config,
-    cluster_level, cluster_map, locations, pace, pending_fences, query_cluster, removed_numbers, restored,
-    resume_fences, series_restored, splits, was_removed,
+    cluster_config_after, cluster_level, cluster_map, config_page, config_slots, config_updates, locations,
+    pace, pending_fences, query_cluster, removed_numbers, restored, resume_fences, series_restored, splits,
+    was_removed,
 };
 pub use index::{
     apply_index, are_stripes_listed, fenced_number, group_of_tables, init_index, is_leaving_counted,

@@ -1,6 +1,6 @@
 //! The store of the cluster group: one tree of a sled database, mirrored in memory.
 //!
-//! The cluster's own state is small (a map, some thousand buckets and users), so reads never touch the disk, and a view is
+//! The cluster's own state fits into memory (a map, buckets and users), so reads never touch the disk, and a view is
 //! consistent because it holds a lock. In the tree a row's key is its space's number, the key and the number of the piece: a
 //! value above `SLED_VALUE_BYTES_MAX` is split, because sled would put it into a file that nothing syncs.
 //!

@@ -10,7 +10,7 @@ use tenfour_metadata::api::cluster::{
 use tenfour_metadata::api::index::{IndexAnswer, IndexDone, StripeSelector};
 use tenfour_metadata::api::{
     ClusterAnswer, ClusterCommand, ClusterQuery, ClusterRefusal, IndexQuery, IndexRefusal, ListEntry,
-    ListRequest, Precondition, User,
+    ListRequest, Precondition,
 };
 use tenfour_metadata::{GroupStatus, Metadata, MetadataConfig, MetadataError};
 use tenfour_placement::NodeState;
@@ -129,7 +129,7 @@ async fn a_bucket_is_answered_when_every_group_has_its_fence() {
     let since = async |known| metadata.cluster_query(ClusterQuery::ConfigSince { known }).await.unwrap();
     assert_eq!(since(config.version).await, ClusterAnswer::ConfigIsNewest);
     let older = ConfigVersion(config.version.0 - 1);
-    assert_eq!(since(older).await, ClusterAnswer::Config(config.clone()));
+    assert_eq!(since(older).await, ClusterAnswer::ConfigIsPaged);
     assert!(std::sync::Arc::ptr_eq(&metadata.refresh_config().await.unwrap(), &metadata.config()));
     let query = tenfour_metadata::api::IndexQuery::IsEmpty { bucket: bucket.id };
     for group in metadata.index_groups() {
@@ -332,7 +332,7 @@ async fn what_waited_for_one_reader_is_let_go_however_much_it_is() {
 }
 
 /// What became of a command that may be given again. On a busy machine a majority can take a large entry too late.
-async fn decided<T>(attempt: impl AsyncFn() -> Result<T, MetadataError>) -> T {
+pub async fn decided<T>(attempt: impl AsyncFn() -> Result<T, MetadataError>) -> T {
     let deadline = Instant::now() + PATIENCE;
     loop {
         match attempt().await {
@@ -370,25 +370,6 @@ async fn a_command_may_be_as_large_as_an_entry_and_no_larger() {
         assert!(Instant::now() < deadline, "not all replicas take them: {status:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn there_are_no_more_buckets_and_users_than_can_be_told_of() {
-    let cluster = Cluster::start().await;
-    let metadata = cluster.connect().await;
-    let put = async |access_key: &str| {
-        let (access_key, display_name) = (access_key.to_owned(), "long".repeat(250_000));
-        let user =
-            User { access_key, display_name, secret_key: "secret".to_owned(), enabled: true, root: false };
-        decided(async || metadata.cluster(ClusterCommand::PutUser { user: user.clone() }).await).await
-    };
-    for access_key in ["a", "b", "c"] {
-        assert_eq!(put(access_key).await, Ok(ClusterDone::Done));
-    }
-    assert_eq!(put("d").await, Err(ClusterRefusal::TooManyBuckets));
-    assert_eq!(cluster.connect().await.config().users.len(), 4);
-    metadata.cluster(ClusterCommand::RemoveUser { access_key: "a".to_owned() }).await.unwrap().unwrap();
-    assert_eq!(put("d").await, Ok(ClusterDone::Done));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

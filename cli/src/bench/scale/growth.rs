@@ -20,6 +20,8 @@ pub(super) enum Growth {
     /// A time of something whose work grows with what there is: ten times as much, and as much more for the caches as where it stays the same. What looks
     /// at everything for each thing there is takes a hundred times as long.
     Proportional,
+    /// CPU time that may grow by half over all sizes together.
+    Flat,
 }
 
 impl Growth {
@@ -27,6 +29,7 @@ impl Growth {
     fn limit(self) -> f64 {
         match self {
             Self::Fixed => 1.1,
+            Self::Flat => 1.5,
             Self::Constant => 3.0,
             Self::Counted => 12.0,
             Self::Proportional => 30.0,
@@ -35,7 +38,7 @@ impl Growth {
 
     fn name(self) -> &'static str {
         match self {
-            Self::Fixed | Self::Constant => "constant",
+            Self::Fixed | Self::Flat | Self::Constant => "constant",
             Self::Counted | Self::Proportional => "proportional",
         }
     }
@@ -84,6 +87,9 @@ impl Row {
 
     /// Whether no step multiplies it by more than may be.
     fn keeps_limit(&self) -> bool {
+        if self.growth == Growth::Flat {
+            return self.values.iter().all(|value| *value <= self.values[0] * self.growth.limit());
+        }
         self.values.windows(2).all(|pair| match pair {
             [before, after] => *after <= before.max(self.least) * self.growth.limit(),
             _ => true,

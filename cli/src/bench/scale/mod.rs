@@ -1,13 +1,14 @@
 //! `tenfour bench scale`: what grows with a cluster, and how, shown on one machine.
 //!
-//! Everything is measured at three sizes, each ten times the one before: an index group with more and more objects, group 0 with more and more disks, and
-//! the model of a rebuild with more and more nodes. Tables, state machines, placement and failure detector are the real ones, on disk where they are in a
+//! Everything is measured at three sizes, each ten times the one before: an index group with more and more objects, group 0 with more and more disks, or
+//! users and buckets, and the model of a rebuild with more and more nodes. Tables, state machines, placement and failure detector are the real ones, on disk where they are in a
 //! cluster; objects and nodes are made up. Where a figure grows more than it may, the table says so and the command fails.
 
 mod cluster;
 mod growth;
 mod objects;
 mod reading;
+mod settings;
 
 pub use reading::{ReaderArguments, run_reader};
 
@@ -16,7 +17,7 @@ use anyhow::{Context, Result, bail, ensure};
 use growth::{Figure, Growth, Growths, SIZES, grouped};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -26,6 +27,7 @@ use tokio::signal::unix::{SignalKind, signal};
 const MODEL_NODES: [u64; SIZES] = [14, 140, 1400];
 /// How often what is under way is drawn again.
 const TICK: Duration = Duration::from_millis(200);
+const SPINNER: &str = "{spinner} {msg}, {elapsed} since the beginning";
 
 /// Options of `tenfour bench scale`.
 #[derive(clap::Args, Clone, Debug)]
@@ -36,6 +38,12 @@ pub struct ScaleArguments {
     /// Disks of the cluster at the largest size, each in a node of its own.
     #[arg(long, value_name = "COUNT", default_value_t = 2400, value_parser = clap::value_parser!(u32).range(1400..=100_000))]
     disks: u32,
+    /// Users at the largest size. Each owns two buckets.
+    #[arg(long, value_name = "COUNT", default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1000..=150_000))]
+    users: u64,
+    /// Measure only how costs grow with users and buckets.
+    #[arg(long, conflicts_with_all = ["objects", "disks"])]
+    only_users: bool,
     /// Where the temporary folder is made: on the disk that is to be measured.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
@@ -84,14 +92,16 @@ pub async fn run(arguments: ScaleArguments) -> Result<()> {
 }
 
 /// Waits until the work has ended, and removed what it made.
-async fn end(stop: &AtomicBool, work: tokio::task::JoinHandle<Result<[Growths; 3]>>) -> Result<[Growths; 3]> {
+async fn end(stop: &AtomicBool, work: tokio::task::JoinHandle<Result<Vec<Growths>>>) -> Result<Vec<Growths>> {
     stop.store(true, Ordering::Relaxed);
     work.await?
 }
 
-fn measure(arguments: &ScaleArguments, stop: &AtomicBool) -> Result<[Growths; 3]> {
+fn measure(arguments: &ScaleArguments, stop: &AtomicBool) -> Result<Vec<Growths>> {
     let place = arguments.data.clone().unwrap_or_else(std::env::temp_dir);
-    objects::check_room(&place, arguments.objects)?;
+    if !arguments.only_users {
+        objects::check_room(&place, arguments.objects)?;
+    }
     let folder = tempfile::Builder::new()
         .prefix("tenfour-bench-")
         .tempdir_in(&place)
@@ -101,21 +111,38 @@ fn measure(arguments: &ScaleArguments, stop: &AtomicBool) -> Result<[Growths; 3]
     let course = Course { stop, bar: ProgressBar::new(arguments.objects).with_style(style) };
     course.bar.enable_steady_tick(TICK);
 
+    let mut growths =
+        if arguments.only_users { Vec::new() } else { measure_storage(arguments, &course, folder.path())? };
+
+    course.bar.set_style(ProgressStyle::with_template(SPINNER)?);
+    let users = tens(arguments.users);
+    let in_settings = at_each(users, |size| {
+        course.bar.set_message(format!("{} users", grouped(size)));
+        settings::measure(&course, &folder.path().join(format!("users-{size}")), size)
+    })?;
+    growths.push(Growths::new("users with two buckets each, CPU time", users, in_settings));
+    course.bar.finish_and_clear();
+    folder.close().context("the temporary folder cannot be removed")?;
+    Ok(growths)
+}
+
+/// Objects, disks and nodes.
+fn measure_storage(arguments: &ScaleArguments, course: &Course<'_>, folder: &Path) -> Result<Vec<Growths>> {
     course.bar.set_message("objects");
-    let (index, mut stored) = (folder.path().join("index"), 0);
+    let (index, mut stored) = (folder.join("index"), 0);
     let objects = tens(arguments.objects);
     let in_index = at_each(objects, |size| {
-        let figures = objects::measure(&course, &index, stored, size)?;
+        let figures = objects::measure(course, &index, stored, size)?;
         stored = size;
         Ok(figures)
     })?;
     std::fs::remove_dir_all(&index)?;
 
-    course.bar.set_style(ProgressStyle::with_template("{spinner} {msg}, {elapsed} since the beginning")?);
+    course.bar.set_style(ProgressStyle::with_template(SPINNER)?);
     let disks = tens(arguments.disks.into());
     let in_cluster = at_each(disks, |size| {
         course.bar.set_message(format!("a cluster of {} disks", grouped(size)));
-        cluster::measure(&course, &folder.path().join(format!("cluster-{size}")), size as u32)
+        cluster::measure(course, &folder.join(format!("cluster-{size}")), size as u32)
     })?;
 
     let by_default = model::Size::by_default()?;
@@ -125,9 +152,7 @@ fn measure(arguments: &ScaleArguments, stop: &AtomicBool) -> Result<[Growths; 3]
         let hours = by_default.rebuilt_after(size as u32);
         Ok(vec![Figure::new("a lost disk is rebuilt after: h", Growth::Constant, hours)])
     })?;
-    course.bar.finish_and_clear();
-    folder.close().context("the temporary folder cannot be removed")?;
-    Ok([
+    Ok(vec![
         Growths::new("objects in an index group", objects, in_index),
         Growths::new("disks, each in its own node", disks, in_cluster),
         Growths::new("nodes with 12 disks, by the model", MODEL_NODES, in_model),

@@ -63,7 +63,7 @@ async fn create(name: BucketName, owner: Option<&str>, which: &ClusterArguments)
     let created = with_internal_gateway(&section, Fabric::Auto, async |gateway| {
         let metadata = gateway.metadata();
         let config = metadata.refresh_config().await?;
-        if let Some(bucket) = config.buckets.values().find(|bucket| bucket.name == name) {
+        if let Some(bucket) = config.buckets.get(&name) {
             bail!("there is a bucket {name} already; it belongs to {}", shown(&config, &bucket.owner));
         }
         let owner = owner_of(&config, owner)?;

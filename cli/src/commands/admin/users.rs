@@ -188,7 +188,7 @@ async fn list(which: &ClusterArguments) -> Result<()> {
     let metadata = connect(&which.section()?).await?;
     let config = metadata.refresh_config().await?;
     let used = last_uses(&metadata, &config).await;
-    let owned = |key: &str| config.buckets.values().filter(|bucket| bucket.owner == key).count().to_string();
+    let owned = |key: &str| config.buckets_of(key).len().to_string();
     let directory = directory(&config);
     let row = |user: &User| {
         let state = if user.enabled { "enabled" } else { "disabled" };

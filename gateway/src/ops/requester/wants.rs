@@ -265,9 +265,15 @@ impl Asks {
 
 /// Whether a policy of anybody may bind something to the tags of objects.
 fn identities_mind_tags(config: &Config) -> bool {
-    struct MindTags(bool);
-    let documents = &config.identities.documents;
-    !documents.is_empty() && config.memo.of(|| MindTags(documents.values().any(|text| minds_tags(text)))).0
+    /// The number of such documents.
+    #[derive(Default)]
+    struct MindTags(usize);
+    let count = |text: Option<&String>| usize::from(text.is_some_and(|text| minds_tags(text)));
+    let update = |known: &Arc<MindTags>, other: &Config| {
+        let changes = other.identities.documents.diff(&config.identities.documents);
+        Arc::new(MindTags(changes.fold(known.0, |sum, (_, old, new)| sum + count(new) - count(old))))
+    };
+    config.derive(update).0 > 0
 }
 
 impl Authorise for Wants {

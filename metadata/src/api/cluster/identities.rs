@@ -2,7 +2,7 @@
 
 use super::User;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use tenfour_types::SharedMap;
 
 /// Longest document, bytes.
 pub const IDENTITY_BYTES_MAX: usize = 256 << 10;
@@ -13,7 +13,7 @@ pub struct Identities {
     /// Rises with every change of them.
     pub revision: u64,
     /// By name, such as `user/alice`.
-    pub documents: BTreeMap<String, String>,
+    pub documents: SharedMap<String, String>,
 }
 
 /// What becomes of identities, all or none of it.

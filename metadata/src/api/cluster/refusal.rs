@@ -1,7 +1,7 @@
 //! Why group 0 refuses a change, as operators read it.
 
 use serde::{Deserialize, Serialize};
-use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
+use tenfour_types::limits::{ACCESS_KEY_BYTES_MAX, BUCKET_ALLOWANCE_BYTES, BUCKET_SETTINGS_BYTES_MAX};
 use tenfour_types::{MetaGroupId, NodeId, TargetId};
 use thiserror::Error;
 
@@ -120,4 +120,24 @@ pub enum ClusterRefusal {
     /// Nothing is being moved.
     #[error("no metadata group is being moved: there is nothing to cancel")]
     NothingMoves,
+    /// The settings of one bucket exceed their limit.
+    #[error(
+        "the lifecycle, notification, CORS and tag settings of a bucket are limited to {} KiB together: use fewer or shorter rules",
+        BUCKET_SETTINGS_BYTES_MAX >> 10
+    )]
+    BucketSettingsTooLarge,
+    /// The settings of one owner's buckets exceed their limit.
+    #[error(
+        "the buckets of this owner are limited to {} MiB of lifecycle, notification, CORS and tag settings, beyond {} KiB per bucket: remove \
+         rules from another of its buckets",
+        .limit_bytes >> 20,
+        BUCKET_ALLOWANCE_BYTES >> 10
+    )]
+    OwnerSettingsFull {
+        /// The owner's limit.
+        limit_bytes: u64,
+    },
+    /// An identity document or access key exceeds its limit.
+    #[error("a user, group, role or policy is limited to {} KiB, including whitespace", super::IDENTITY_BYTES_MAX >> 10)]
+    IdentityTooLarge,
 }

@@ -5,8 +5,12 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tenfour_types::{RetentionMode, Versioning};
 
-/// Longest text of one setting, bytes.
+/// Below level 4, all documents of a bucket, bytes.
 pub const SETTING_BYTES_MAX: usize = 256 << 10;
+
+/// The documents that count against the limits of a bucket and its owner. Gateways keep each of the others, such as the policy, to some KiB. No shared
+/// limit applies to those, so that nobody can keep an administrator from restricting a bucket.
+const LIMITED: [&str; 4] = ["cors", "lifecycle", "notification", "tagging"];
 
 /// All settings of a bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -20,6 +24,21 @@ pub struct BucketSettings {
     /// What was made of them.
     #[serde(skip)]
     pub memo: Memo,
+}
+
+impl BucketSettings {
+    /// The name of the object lock configuration among those of the documents.
+    pub const OBJECT_LOCK: &str = "object-lock";
+
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        self.documents.keys().map(String::as_str).chain(self.object_lock.map(|_| Self::OBJECT_LOCK))
+    }
+
+    /// The size of the documents that count against the limits of the bucket and its owner.
+    pub(crate) fn limited_bytes(&self) -> usize {
+        let limited = self.documents.iter().filter(|(name, _)| LIMITED.contains(&name.as_str()));
+        limited.map(|(name, text)| name.len() + text.len()).sum()
+    }
 }
 
 /// How versions are locked in a bucket.

@@ -71,11 +71,12 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
 
 /// Whether a bucket goes by the time, or the deletion of a key.
 fn is_needed(config: &Config) -> bool {
-    let goes_by_it =
-        |bucket: &BucketSettings| bucket.object_lock.is_some() || bucket.documents.contains_key("lifecycle");
+    let is_used = |setting: &str| !config.buckets_with(setting).is_empty();
     let mut keys =
         config.identities.documents.range(KEYS.to_owned()..).take_while(|(name, _)| name.starts_with(KEYS));
-    config.settings.values().any(|bucket| goes_by_it(bucket)) || keys.any(|(_, text)| text.contains(KEY_ENDS))
+    is_used(BucketSettings::OBJECT_LOCK)
+        || is_used("lifecycle")
+        || keys.any(|(_, text)| text.contains(KEY_ENDS))
 }
 
 /// The time that the clocks of more than half of all nodes have reached. One that was not heard of lately has reached none.
@@ -269,7 +270,7 @@ mod tests {
         let mut config = Config::default();
         let mut has = |settings: BucketSettings| {
             config.settings.insert(BucketId(1), Arc::new(settings));
-            is_needed(&config)
+            is_needed(&config.clone())
         };
         let versioned = BucketSettings { versioning: Versioning::Enabled, ..BucketSettings::default() };
         assert!(!has(versioned.clone()));
@@ -282,7 +283,7 @@ mod tests {
             ("key/a", "{\"delete_at_s\":1}", true),
             ("user/a", "{\"delete_at_s\":1}", false),
         ] {
-            let documents = BTreeMap::from([(name.to_owned(), text.to_owned())]);
+            let documents = [(name.to_owned(), text.to_owned())].into();
             let identities = Arc::new(Identities { documents, ..Identities::default() });
             assert_eq!(is_needed(&Config { identities, ..Config::default() }), needed, "{name} {text}");
         }

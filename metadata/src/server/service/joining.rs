@@ -3,7 +3,7 @@
 //! What that is, and whether the token still counts, is for the process to say that runs this replica: it has the configuration and the keys.
 
 use crate::api::Config;
-use crate::client::{Metadata, MetadataConfig};
+use crate::client::{ConfigScope, Metadata, MetadataConfig};
 use crate::net::{Keys, Kind};
 use crate::raft::{Failure, put_done};
 use crate::server::Core;
@@ -65,7 +65,8 @@ pub(super) async fn serve(
 async fn given(core: &Core, token: u64, request: Vec<u8>) -> Result<Vec<u8>, String> {
     let hand_out = core.hand_out.clone().ok_or("this replica lets no machine join: ask another one")?;
     let (cluster, key) = (core.hello.cluster, core.introduction.key.clone());
-    let metadata = Metadata::unconnected(&MetadataConfig::new(cluster, key, core.replicas()));
+    let metadata =
+        Metadata::unconnected_with(&MetadataConfig::new(cluster, key, core.replicas()), ConfigScope::Full);
     // This replica may not have heard yet that the token was revoked.
     let config = metadata.refresh_config().await.map_err(|error| error.to_string())?;
     let joiner = Joiner { token, request, config };

@@ -1,10 +1,11 @@
-//! Buckets and users are told in one message, all together: a cluster with more than fit could not even be told to remove some.
+//! Below level 4, buckets and users are told in one message, all together: a cluster with more than fit could not even be told to remove some.
 //!
 //! The leader looks before it proposes a command, so replicas need not agree. What is under way meanwhile has the rest of the message.
 
 use crate::api::cluster::{BucketChange, BucketSettings, IdentityChange};
 use crate::api::{ClusterCommand, Config, User};
 use crate::server::Core;
+use tenfour_types::level::CONFIG_ENTRIES;
 use tenfour_types::limits::CONFIG_BYTES_MAX;
 
 /// The numbers of a bucket or user and the lengths of its texts, bytes.
@@ -20,7 +21,12 @@ pub(in crate::server) fn is_exceeded_by(core: &Core, command: &ClusterCommand) -
             | ClusterCommand::ChangeIdentities { .. }
             | ClusterCommand::ChangeBucket { change: BucketChange::Document { text: Some(_), .. }, .. }
     );
-    may_add && core.leads(0) && core.cluster.local().is_ok_and(|view| !has_room(&view.config, command))
+    may_add
+        && core.leads(0)
+        && core
+            .cluster
+            .local()
+            .is_ok_and(|view| view.overview.level < CONFIG_ENTRIES && !has_room(&view.config, command))
 }
 
 /// A command that adds nothing has room always: it may have been sent before, or disable a user.

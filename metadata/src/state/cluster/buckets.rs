@@ -4,14 +4,16 @@
 //! it is empty, and ends the closing with what it found. While a bucket is closed nothing is committed into it, so what was found stays
 //! true for that round of closing, and for that one only: an end that comes late, in another round, is refused.
 
+use super::owners::{self, Usage};
 use super::{Cluster, each, identities, settings, shares};
 use crate::api::cluster::{
-    Bucket, BucketChange, BucketSettings, BucketState, ClusterDone, ClusterRefusal, ClusterReply, Quota,
+    Bucket, BucketChange, BucketSettings, BucketState, ClusterDone, ClusterRefusal, ClusterReply, ConfigKey,
+    Quota,
 };
 use crate::api::index::{Fence, Share};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
-use crate::table::{Space, Table, TableError, TableMut};
+use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
 use tenfour_types::limits::BUCKETS_PER_USER_MAX;
 use tenfour_types::{BucketId, BucketName, MetaGroupId};
@@ -30,11 +32,8 @@ pub(super) fn create(
     created_ms: u64,
     begins_with: &BucketSettings,
 ) -> Result<ClusterReply, TableError> {
-    if let Err(refusal) = settings::check(begins_with) {
+    if let Err(refusal) = settings::check(cluster, owner, None, begins_with)? {
         return Ok(Err(refusal));
-    }
-    if *begins_with != BucketSettings::default() && !settings::has_room(cluster.table, begins_with)? {
-        return Ok(Err(ClusterRefusal::SettingTooLong));
     }
     if cluster.table.get(Space::State, &keys::state_text(tag::USER, owner))?.is_none() {
         return Ok(Err(ClusterRefusal::NoSuchUser));
@@ -44,21 +43,16 @@ pub(super) fn create(
         let yours = row.bucket.owner == owner;
         return Ok(Err(if yours { ClusterRefusal::BucketOwnedByYou } else { ClusterRefusal::BucketExists }));
     }
-    let mut owned = 0usize;
-    each(cluster.table, tag::BUCKET_NAME, |_, row: BucketRow| {
-        owned += usize::from(row.bucket.owner == owner);
-        Ok(())
-    })?;
-    let quota = identities::quota(cluster.table, owner)?.buckets;
-    if owned >= BUCKETS_PER_USER_MAX || quota.is_some_and(|quota| owned as u64 >= quota) {
+    if !may_own_another(cluster, owner)? || cluster.is_full_for([ConfigKey::Bucket(name.clone())])? {
         return Ok(Err(ClusterRefusal::TooManyBuckets));
     }
     cluster.counters.bucket += 1;
     let id = BucketId(cluster.counters.bucket);
     let bucket =
         Bucket { id, name: name.clone(), owner: owner.to_owned(), created_ms, state: BucketState::Open };
-    rows::put(cluster.table, Space::State, key, &BucketRow { bucket: bucket.clone(), round: 0 })?;
+    save(cluster, &BucketRow { bucket: bucket.clone(), round: 0 })?;
     settings::save(cluster, id, begins_with)?;
+    index(cluster, &bucket)?;
     cluster.config_changed()?;
     Ok(Ok(ClusterDone::Bucket(bucket)))
 }
@@ -69,10 +63,10 @@ pub(super) fn change(
     bucket: BucketId,
     change: &BucketChange,
 ) -> Result<ClusterReply, TableError> {
-    if find(cluster.table, bucket)?.is_none() {
+    let Some(row) = find(cluster, bucket)? else {
         return Ok(Err(ClusterRefusal::NoSuchBucket));
-    }
-    settings::change(cluster, bucket, change)
+    };
+    settings::change(cluster, bucket, &row.bucket.owner, change)
 }
 
 /// Deals its quota out, if that is still the same.
@@ -83,7 +77,7 @@ pub(super) fn deal_quota(
     revision: u64,
     shares: &[(MetaGroupId, Share)],
 ) -> Result<ClusterReply, TableError> {
-    if find(cluster.table, bucket)?.is_none() {
+    if find(cluster, bucket)?.is_none() {
         return Ok(Err(ClusterRefusal::NoSuchBucket));
     }
     if Quota::of(&settings::load(cluster.table, bucket)?) != quota {
@@ -93,7 +87,7 @@ pub(super) fn deal_quota(
 }
 
 pub(super) fn close(cluster: &mut Cluster<'_>, bucket: BucketId) -> Result<ClusterReply, TableError> {
-    let Some(mut row) = find(cluster.table, bucket)? else {
+    let Some(mut row) = find(cluster, bucket)? else {
         return Ok(Err(ClusterRefusal::NoSuchBucket));
     };
     if row.bucket.state == BucketState::Closing {
@@ -115,14 +109,15 @@ pub(super) fn finish(
     round: u64,
     empty: bool,
 ) -> Result<ClusterReply, TableError> {
-    let Some(mut row) = find(cluster.table, bucket)? else {
+    let Some(mut row) = find(cluster, bucket)? else {
         return Ok(Err(ClusterRefusal::NoSuchBucket));
     };
     if row.bucket.state != BucketState::Closing || row.round != round {
         return Ok(Err(ClusterRefusal::NotClosing));
     }
     if empty {
-        cluster.table.remove(Space::State, &keys::state_text(tag::BUCKET_NAME, row.bucket.name.as_str()));
+        unindex(cluster, &row.bucket)?;
+        cluster.remove_entry(ConfigKey::Bucket(row.bucket.name))?;
         settings::save(cluster, bucket, &BucketSettings::default())?;
         shares::forget(cluster, bucket);
         cluster.fence(&Fence::BucketRemoved(bucket))?;
@@ -136,26 +131,68 @@ pub(super) fn finish(
 }
 
 /// The buckets of a user who is removed become another's: who gets the same access key later must not inherit them.
-pub(super) fn hand_over(table: &mut dyn TableMut, from: &str, to: &str) -> Result<(), TableError> {
-    let mut rows_of_from = Vec::new();
-    each(table, tag::BUCKET_NAME, |_, row: BucketRow| {
-        if row.bucket.owner == from {
-            rows_of_from.push(row);
-        }
-        Ok(())
-    })?;
-    for mut row in rows_of_from {
+pub(super) fn hand_over(cluster: &mut Cluster<'_>, from: &str, to: &str) -> Result<(), TableError> {
+    for mut row in scan(cluster.table, |bucket| bucket.owner == from)? {
+        unindex(cluster, &row.bucket)?;
         to.clone_into(&mut row.bucket.owner);
-        rows::put(table, Space::State, keys::state_text(tag::BUCKET_NAME, row.bucket.name.as_str()), &row)?;
+        save(cluster, &row)?;
+        index(cluster, &row.bucket)?;
     }
     Ok(())
 }
 
-pub(super) fn find(table: &dyn Table, bucket: BucketId) -> Result<Option<BucketRow>, TableError> {
-    let mut found = None;
+/// Indexes the buckets that were created before the level was raised.
+pub(super) fn index_all(cluster: &mut Cluster<'_>) -> Result<(), TableError> {
+    scan(cluster.table, |_| true)?.iter().try_for_each(|row| index(cluster, &row.bucket))
+}
+
+/// Adds a bucket to the index by id and to its owner's usage.
+fn index(cluster: &mut Cluster<'_>, bucket: &Bucket) -> Result<(), TableError> {
+    if !cluster.tracks_entries() {
+        return Ok(());
+    }
+    rows::put(cluster.table, Space::State, keys::state_number(tag::BUCKET_ID, bucket.id.0), &bucket.name)?;
+    let usage = Usage::of_bucket(&settings::load(cluster.table, bucket.id)?);
+    owners::record(cluster, &bucket.owner, Usage::default(), usage)
+}
+
+fn unindex(cluster: &mut Cluster<'_>, bucket: &Bucket) -> Result<(), TableError> {
+    if !cluster.tracks_entries() {
+        return Ok(());
+    }
+    cluster.table.remove(Space::State, &keys::state_number(tag::BUCKET_ID, bucket.id.0));
+    let usage = Usage::of_bucket(&settings::load(cluster.table, bucket.id)?);
+    owners::record(cluster, &bucket.owner, usage, Usage::default())
+}
+
+fn may_own_another(cluster: &Cluster<'_>, owner: &str) -> Result<bool, TableError> {
+    let limit = identities::quota(cluster.table, owner)?.buckets.unwrap_or(BUCKETS_PER_USER_MAX as u64);
+    if cluster.tracks_entries() {
+        return Ok(owners::usage(cluster.table, owner)?.buckets < limit);
+    }
+    let owned = scan(cluster.table, |bucket| bucket.owner == owner)?.len();
+    Ok(owned < BUCKETS_PER_USER_MAX && (owned as u64) < limit)
+}
+
+fn find(cluster: &Cluster<'_>, bucket: BucketId) -> Result<Option<BucketRow>, TableError> {
+    if !cluster.tracks_entries() {
+        return Ok(scan(cluster.table, |known| known.id == bucket)?.pop());
+    }
+    let key = keys::state_number(tag::BUCKET_ID, bucket.0);
+    match rows::get::<BucketName>(cluster.table, Space::State, &key)? {
+        Some(name) => {
+            rows::get(cluster.table, Space::State, &keys::state_text(tag::BUCKET_NAME, name.as_str()))
+        }
+        None => Ok(None),
+    }
+}
+
+/// Reads all buckets, and returns those that match.
+fn scan(table: &dyn Table, matches: impl Fn(&Bucket) -> bool) -> Result<Vec<BucketRow>, TableError> {
+    let mut found = Vec::new();
     each(table, tag::BUCKET_NAME, |_, row: BucketRow| {
-        if row.bucket.id == bucket {
-            found = Some(row);
+        if matches(&row.bucket) {
+            found.push(row);
         }
         Ok(())
     })?;
@@ -163,6 +200,5 @@ pub(super) fn find(table: &dyn Table, bucket: BucketId) -> Result<Option<BucketR
 }
 
 fn save(cluster: &mut Cluster<'_>, row: &BucketRow) -> Result<(), TableError> {
-    let key = keys::state_text(tag::BUCKET_NAME, row.bucket.name.as_str());
-    rows::put(cluster.table, Space::State, key, row)
+    cluster.set_entry(ConfigKey::Bucket(row.bucket.name.clone()), Some(row))
 }

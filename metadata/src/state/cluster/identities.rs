@@ -1,15 +1,15 @@
 //! IAM's documents: a row for each, and the number of their last change.
 
-use super::{Cluster, each, settings};
+use super::{Cluster, settings};
 use crate::api::cluster::{
-    ClusterDone, ClusterRefusal, ClusterReply, IDENTITY_BYTES_MAX, Identities, IdentityChange, Quota,
+    ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, IDENTITY_BYTES_MAX, IdentityChange, Quota,
 };
 use crate::state::keys::{self, tag};
 use crate::state::rows;
-use crate::table::{Space, Table, TableError, TableMut};
+use crate::table::{Space, Table, TableError};
 
 /// The number of the last change; 0 as long as there was none.
-fn revision(table: &dyn Table) -> Result<u64, TableError> {
+pub(super) fn revision(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::IDENTITIES))?.unwrap_or_default())
 }
 
@@ -21,16 +21,6 @@ pub(super) fn keys_changed(cluster: &mut Cluster<'_>) -> Result<(), TableError> 
     }
 }
 
-pub(super) fn load(table: &dyn Table) -> Result<Identities, TableError> {
-    let revision = revision(table)?;
-    let mut identities = Identities { revision, ..Identities::default() };
-    each(table, tag::IDENTITY_DOCUMENT, |_, (name, text): (String, String)| {
-        identities.documents.insert(name, text);
-        Ok(())
-    })?;
-    Ok(identities)
-}
-
 /// How much a user may own.
 pub(super) fn quota(table: &dyn Table, access_key: &str) -> Result<Quota, TableError> {
     let key = keys::state_text(tag::IDENTITY_DOCUMENT, &Quota::of_user(access_key));
@@ -39,8 +29,8 @@ pub(super) fn quota(table: &dyn Table, access_key: &str) -> Result<Quota, TableE
 }
 
 /// The user is removed: who gets the same access key later has no quota of an earlier one.
-pub(super) fn forget_quota(table: &mut dyn TableMut, access_key: &str) {
-    table.remove(Space::State, &keys::state_text(tag::IDENTITY_DOCUMENT, &Quota::of_user(access_key)));
+pub(super) fn forget_quota(cluster: &mut Cluster<'_>, access_key: &str) -> Result<(), TableError> {
+    cluster.remove_entry(ConfigKey::Document(Quota::of_user(access_key)))
 }
 
 /// Changes all that is said, or nothing.
@@ -49,39 +39,51 @@ pub(super) fn change(cluster: &mut Cluster<'_>, change: &IdentityChange) -> Resu
     if revision != change.revision {
         return Ok(Err(ClusterRefusal::IdentitiesChanged));
     }
+    if let Some(refusal) = exceeded_limit(cluster, change)? {
+        return Ok(Err(refusal));
+    }
+    for user in &change.put_users {
+        if let Err(refusal) = cluster.check_user(user)? {
+            return Ok(Err(refusal));
+        }
+    }
+    for user in &change.put_users {
+        cluster.save_user(user)?;
+    }
+    for access_key in &change.removed_users {
+        cluster.forget_user(access_key)?;
+    }
+    for (name, text) in &change.documents {
+        let row = text.as_ref().map(|text| (name, text));
+        cluster.set_entry(ConfigKey::Document(name.clone()), row.as_ref())?;
+    }
+    rows::put(cluster.table, Space::State, keys::state(tag::IDENTITIES), &(revision + 1))?;
+    cluster.config_changed()?;
+    Ok(Ok(ClusterDone::Done))
+}
+
+fn exceeded_limit(
+    cluster: &Cluster<'_>,
+    change: &IdentityChange,
+) -> Result<Option<ClusterRefusal>, TableError> {
     let texts = change.documents.iter().filter_map(|(name, text)| Some((name, text.as_ref()?)));
-    let lengths = texts.map(|(name, text)| name.len() + text.len());
+    let lengths = texts.clone().map(|(name, text)| name.len() + text.len());
+    let is_too_large = lengths.clone().any(|bytes| bytes > IDENTITY_BYTES_MAX);
+    if cluster.tracks_entries() {
+        if is_too_large {
+            return Ok(Some(ClusterRefusal::IdentityTooLarge));
+        }
+        let documents = texts.map(|(name, _)| ConfigKey::Document(name.clone()));
+        let users = change.put_users.iter().map(|user| ConfigKey::User(user.access_key.clone()));
+        return Ok(cluster.is_full_for(documents.chain(users))?.then_some(ClusterRefusal::TooManyBuckets));
+    }
     let mut replaced = 0;
     for (name, _) in &change.documents {
         let known: Option<(String, String)> =
             rows::get(cluster.table, Space::State, &keys::state_text(tag::IDENTITY_DOCUMENT, name))?;
         replaced += known.map_or(0, |(name, text)| name.len() + text.len());
     }
-    let added = lengths.clone().sum::<usize>().saturating_sub(replaced);
-    if lengths.clone().any(|bytes| bytes > IDENTITY_BYTES_MAX)
-        || !settings::has_room_for(cluster.table, added)?
-    {
-        return Ok(Err(ClusterRefusal::SettingTooLong));
-    }
-    for user in &change.put_users {
-        if !cluster.may_save(user)? {
-            return Ok(Err(ClusterRefusal::AccessKeyLength));
-        }
-    }
-    for user in &change.put_users {
-        rows::put(cluster.table, Space::State, keys::state_text(tag::USER, &user.access_key), user)?;
-    }
-    for access_key in &change.removed_users {
-        cluster.forget_user(access_key)?;
-    }
-    for (name, text) in &change.documents {
-        let key = keys::state_text(tag::IDENTITY_DOCUMENT, name);
-        match text {
-            Some(text) => rows::put(cluster.table, Space::State, key, &(name, text))?,
-            None => cluster.table.remove(Space::State, &key),
-        }
-    }
-    rows::put(cluster.table, Space::State, keys::state(tag::IDENTITIES), &(revision + 1))?;
-    cluster.config_changed()?;
-    Ok(Ok(ClusterDone::Done))
+    let added = lengths.sum::<usize>().saturating_sub(replaced);
+    let fits = !is_too_large && settings::has_room_for(cluster.table, added)?;
+    Ok((!fits).then_some(ClusterRefusal::SettingTooLong))
 }

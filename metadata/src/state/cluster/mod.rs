@@ -6,6 +6,8 @@
 
 mod backups;
 mod buckets;
+mod config;
+mod entries;
 mod fences;
 mod founding;
 mod growth;
@@ -14,6 +16,7 @@ mod locations;
 mod map;
 mod moving;
 mod nodes;
+mod owners;
 mod replaced;
 mod restored;
 mod settings;
@@ -22,6 +25,7 @@ mod splitting;
 mod users;
 
 pub use backups::{backup_series, backups, backups_before, series_restored};
+pub use config::{cluster_config, cluster_config_after, config_page, config_slots, config_updates};
 pub use fences::{pending_fences, resume_fences};
 pub use growth::{pace, removed_numbers, was_removed};
 pub use locations::locations;
@@ -31,15 +35,16 @@ pub use splitting::splits;
 use super::keys::{self, tag};
 use super::rows;
 use crate::api::cluster::{
-    BucketSettings, ClusterCommand, ClusterDone, ClusterRefusal, ClusterReply, Config, Founding, User,
+    BucketSettings, ClusterCommand, ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, Founding, User,
 };
 use crate::api::index::Fence;
 use crate::table::{Scan, Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tenfour_placement::ClusterMap;
 use tenfour_types::limits::KEY_SLOTS;
-use tenfour_types::{BucketId, ClusterId, CommandId, ConfigVersion, LeaseId, Level, MetaGroupId};
+use tenfour_types::{ClusterId, CommandId, ConfigVersion, LeaseId, Level, MetaGroupId};
 
 /// Ids whose replies are remembered.
 const REPLIES_MAX: u64 = 4096;
@@ -64,7 +69,7 @@ pub fn apply_cluster(
     {
         return Ok(first);
     }
-    let mut cluster = Cluster { counters: Counters::load(table)?, waits_for: 0, table };
+    let mut cluster = Cluster::load(table)?;
     let before = cluster.counters;
     let reply = cluster.run(command)?;
     if reply.is_err() {
@@ -141,26 +146,6 @@ pub fn cluster_level(table: &dyn Table) -> Result<Level, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::LEVEL))?.unwrap_or_default())
 }
 
-/// Buckets, users and slots.
-pub fn cluster_config(table: &dyn Table) -> Result<Arc<Config>, TableError> {
-    let mut config = Config { version: Counters::load(table)?.config, ..Config::default() };
-    each(table, tag::BUCKET_NAME, |_, row: buckets::BucketRow| {
-        config.buckets.insert(row.bucket.name.clone(), row.bucket);
-        Ok(())
-    })?;
-    each(table, tag::USER, |_, user: User| {
-        config.users.insert(user.access_key.clone(), user);
-        Ok(())
-    })?;
-    each(table, tag::SETTINGS, |key, settings: BucketSettings| {
-        config.settings.insert(BucketId(number_of(key)?), Arc::new(settings));
-        Ok(())
-    })?;
-    config.identities = Arc::new(identities::load(table)?);
-    (config.slots, config.grouping) = splitting::slots(table)?;
-    Ok(Arc::new(config))
-}
-
 /// The newest map.
 pub fn cluster_map(table: &dyn Table) -> Result<Arc<ClusterMap>, TableError> {
     Ok(Arc::new(map::load(table)?))
@@ -171,9 +156,17 @@ struct Cluster<'a> {
     table: &'a mut dyn TableMut,
     counters: Counters,
     waits_for: u64,
+    level: Level,
+    /// The entries written since the last version of the config.
+    changed: BTreeSet<ConfigKey>,
 }
 
-impl Cluster<'_> {
+impl<'a> Cluster<'a> {
+    fn load(table: &'a mut dyn TableMut) -> Result<Self, TableError> {
+        let (counters, level) = (Counters::load(table)?, cluster_level(table)?);
+        Ok(Self { table, counters, waits_for: 0, level, changed: BTreeSet::new() })
+    }
+
     fn run(&mut self, command: &ClusterCommand) -> Result<ClusterReply, TableError> {
         if let ClusterCommand::Bootstrap { cluster, index_groups, root } = command {
             return self.bootstrap(*cluster, *index_groups, root.as_ref());
@@ -266,8 +259,9 @@ impl Cluster<'_> {
         let identity = Identity { cluster, index_groups };
         rows::put(self.table, Space::State, keys::state(tag::IDENTITY), &identity)?;
         self.fence(&Fence::Slots(identity.slots()))?;
+        self.changed.insert(ConfigKey::Slots);
         if let Some(user) = root {
-            rows::put(self.table, Space::State, keys::state_text(tag::USER, &user.access_key), user)?;
+            self.save_user(user)?;
         }
         self.config_changed()?;
         Ok(Ok(ClusterDone::Done))
@@ -275,8 +269,14 @@ impl Cluster<'_> {
 
     /// Whoever follows the config looks at the level as well.
     fn raise_level(&mut self, level: Level) -> Result<ClusterReply, TableError> {
-        if level > cluster_level(self.table)? {
+        if level > self.level {
+            let tracked_entries = self.tracks_entries();
+            self.level = level;
             rows::put(self.table, Space::State, keys::state(tag::LEVEL), &level)?;
+            if self.tracks_entries() && !tracked_entries {
+                self.count_entries()?;
+                buckets::index_all(self)?;
+            }
             if Identity::load(self.table)?.is_some() {
                 self.config_changed()?;
             }
@@ -334,6 +334,7 @@ impl Cluster<'_> {
     /// Buckets or users changed: the version rises, and every group learns it.
     fn config_changed(&mut self) -> Result<(), TableError> {
         self.counters.config.0 += 1;
+        self.log_changed_entries()?;
         self.fence(&Fence::Config(self.counters.config))
     }
 

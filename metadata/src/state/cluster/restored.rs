@@ -4,7 +4,7 @@
 //! know, and their numbers stand in records on the disks, and perhaps in processes that still run. So all numbers go on far above
 //! what anybody can have seen, and every lease ends: by ordinary fences, so that index groups learn of it as of anything else.
 
-use super::{Cluster, Counters, backups, each, last_scrub, locations, map, number_of, replaced, splitting};
+use super::{Cluster, backups, each, last_scrub, locations, map, number_of, replaced, splitting};
 use crate::api::backup::BackupInfo;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
@@ -56,7 +56,7 @@ pub fn restored(
 
     // Nodes meet this state as another one, and delete nothing on its word until an operator says so.
     table.remove(Space::State, &keys::state(tag::FOUNDING));
-    let mut cluster = Cluster { counters: Counters::load(table)?, waits_for: 0, table };
+    let mut cluster = Cluster::load(table)?;
     let mut leases = Vec::new();
     each(cluster.table, tag::HOLDER, |key, _: String| {
         leases.push(LeaseId(number_of(key)?));

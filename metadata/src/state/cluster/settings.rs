@@ -1,58 +1,62 @@
 //! Settings of buckets: a row for each bucket that has any, which goes with the bucket.
 
 use super::Cluster;
+use super::owners::{self, Usage};
 use crate::api::cluster::{
-    BucketChange, BucketSettings, ClusterDone, ClusterRefusal, ClusterReply, SETTING_BYTES_MAX,
+    BucketChange, BucketSettings, ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, SETTING_BYTES_MAX,
 };
 use crate::api::index::Fence;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError};
-use tenfour_types::limits::MESSAGE_BYTES_MAX;
+use tenfour_types::limits::{BUCKET_SETTINGS_BYTES_MAX, MESSAGE_BYTES_MAX};
 use tenfour_types::{BucketId, Versioning};
 
-/// The rows of all buckets, users and settings: the leader refuses earlier, and cannot see what is on its way.
+/// Below level 4, the rows of all buckets, users and settings: the leader refuses earlier, and cannot see what is on its way.
 const ALL_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 8 * 7;
 
 pub(super) fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketSettings, TableError> {
     Ok(rows::get(table, Space::State, &keys::state_number(tag::SETTINGS, bucket.0))?.unwrap_or_default())
 }
 
-/// Keeps the settings of a bucket; one that has none has no row.
+/// Stores the settings of a bucket; one that has none has no row.
 pub(super) fn save(
     cluster: &mut Cluster<'_>,
     bucket: BucketId,
     settings: &BucketSettings,
 ) -> Result<(), TableError> {
-    let key = keys::state_number(tag::SETTINGS, bucket.0);
-    if *settings == BucketSettings::default() {
-        cluster.table.remove(Space::State, &key);
-        return Ok(());
-    }
-    rows::put(cluster.table, Space::State, key, settings)
+    let row = Some(settings).filter(|settings| **settings != BucketSettings::default());
+    cluster.set_entry(ConfigKey::Settings(bucket), row)
 }
 
-/// Why a bucket cannot have these settings.
-pub(super) fn check(settings: &BucketSettings) -> Result<(), ClusterRefusal> {
-    if bytes_of(settings) > SETTING_BYTES_MAX {
-        return Err(ClusterRefusal::SettingTooLong);
+/// Why a bucket of `owner` cannot go from `old` to `new` settings. `old` is `None` for a new bucket.
+pub(super) fn check(
+    cluster: &Cluster<'_>,
+    owner: &str,
+    old: Option<&BucketSettings>,
+    new: &BucketSettings,
+) -> Result<Result<(), ClusterRefusal>, TableError> {
+    if !cluster.tracks_entries() && bytes_of(new) > SETTING_BYTES_MAX {
+        return Ok(Err(ClusterRefusal::SettingTooLong));
     }
-    if settings.object_lock.is_some() && settings.versioning != Versioning::Enabled {
-        return Err(ClusterRefusal::VersioningOff);
+    if new.object_lock.is_some() && new.versioning != Versioning::Enabled {
+        return Ok(Err(ClusterRefusal::VersioningOff));
     }
-    Ok(())
-}
-
-/// Whether everybody can still be told of all buckets and users in one message, with so much more.
-pub(super) fn has_room(table: &dyn Table, more: &BucketSettings) -> Result<bool, TableError> {
-    has_room_for(table, bytes_of(more))
+    if !cluster.tracks_entries() {
+        let fits = has_room_for(cluster.table, bytes_of(new).saturating_sub(old.map_or(0, bytes_of)))?;
+        return Ok(if fits { Ok(()) } else { Err(ClusterRefusal::SettingTooLong) });
+    }
+    if new.limited_bytes() > BUCKET_SETTINGS_BYTES_MAX {
+        return Ok(Err(ClusterRefusal::BucketSettingsTooLarge));
+    }
+    owners::check(cluster.table, owner, old.map(Usage::of_bucket).unwrap_or_default(), Usage::of_bucket(new))
 }
 
 fn bytes_of(settings: &BucketSettings) -> usize {
     settings.documents.iter().map(|(name, text)| name.len() + text.len()).sum()
 }
 
-/// The same, with so many bytes more.
+/// Whether all buckets and users still fit into one message with so many bytes more.
 pub(super) fn has_room_for(table: &dyn Table, bytes: usize) -> Result<bool, TableError> {
     if bytes == 0 {
         return Ok(true);
@@ -71,6 +75,7 @@ pub(super) fn has_room_for(table: &dyn Table, bytes: usize) -> Result<bool, Tabl
 pub(super) fn change(
     cluster: &mut Cluster<'_>,
     bucket: BucketId,
+    owner: &str,
     change: &BucketChange,
 ) -> Result<ClusterReply, TableError> {
     let before = load(cluster.table, bucket)?;
@@ -90,17 +95,14 @@ pub(super) fn change(
     if before.object_lock.is_some() && settings.versioning != Versioning::Enabled {
         return Ok(Err(ClusterRefusal::VersioningNeeded));
     }
-    if let Err(refusal) = check(&settings) {
+    if let Err(refusal) = check(cluster, owner, Some(&before), &settings)? {
         return Ok(Err(refusal));
-    }
-    let added = bytes_of(&settings).saturating_sub(bytes_of(&before));
-    if !has_room_for(cluster.table, added)? {
-        return Ok(Err(ClusterRefusal::SettingTooLong));
     }
     if settings == before {
         cluster.wait_for_all();
     } else {
         save(cluster, bucket, &settings)?;
+        owners::record(cluster, owner, Usage::of_bucket(&before), Usage::of_bucket(&settings))?;
         cluster.config_changed()?;
     }
     Ok(Ok(ClusterDone::Done))

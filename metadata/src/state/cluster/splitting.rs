@@ -5,8 +5,8 @@
 
 use super::{Cluster, Identity, locations};
 use crate::api::cluster::{
-    ClusterDone, ClusterRefusal, ClusterReply, Grouping, INDEX_GROUPS_MAX, OBJECTS_MAX_DEFAULT, Split,
-    SplitPhase, Splits,
+    ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, Grouping, INDEX_GROUPS_MAX, OBJECTS_MAX_DEFAULT,
+    Split, SplitPhase, Splits,
 };
 use crate::api::index::Fence;
 use crate::state::keys::{self, tag};
@@ -156,7 +156,7 @@ pub(super) fn divide(
     // The new group begins with the parent's state behind this fence.
     row.fence = Some(cluster.counters.fence);
     rows::put(cluster.table, Space::State, keys::fence_done(child), &cluster.counters.fence)?;
-    rows::put(cluster.table, Space::State, keys::state(tag::GROUPING), &division)?;
+    cluster.set_entry(ConfigKey::Slots, Some(&division))?;
     locations::inherit(cluster, parent, child)?;
     // Its first fence, and the word to everybody else.
     cluster.config_changed()?;

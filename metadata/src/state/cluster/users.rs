@@ -1,28 +1,40 @@
 //! Users, an access key each.
 
-use super::{Cluster, buckets, each, identities};
-use crate::api::cluster::{ClusterDone, ClusterRefusal, ClusterReply, User};
+use super::{Cluster, buckets, each, identities, owners};
+use crate::api::cluster::{ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, IDENTITY_BYTES_MAX, User};
 use crate::state::keys::{self, tag};
-use crate::state::rows;
 use crate::table::{Space, TableError};
 use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
 
 impl Cluster<'_> {
     pub(super) fn put_user(&mut self, user: &User) -> Result<ClusterReply, TableError> {
-        if !self.may_save(user)? {
-            return Ok(Err(ClusterRefusal::AccessKeyLength));
+        if let Err(refusal) = self.check_user(user)? {
+            return Ok(Err(refusal));
         }
-        rows::put(self.table, Space::State, keys::state_text(tag::USER, &user.access_key), user)?;
+        if self.is_full_for([ConfigKey::User(user.access_key.clone())])? {
+            return Ok(Err(ClusterRefusal::TooManyBuckets));
+        }
+        self.save_user(user)?;
         identities::keys_changed(self)?;
         self.config_changed()?;
         Ok(Ok(ClusterDone::Done))
     }
 
-    /// Whether a client could log in with the access key. One that is there can still be changed: to be disabled, for instance.
-    pub(super) fn may_save(&self, user: &User) -> Result<bool, TableError> {
-        let fits = (1..=ACCESS_KEY_BYTES_MAX).contains(&user.access_key.len());
-        let key = keys::state_text(tag::USER, &user.access_key);
-        Ok(fits || self.table.get(Space::State, &key)?.is_some())
+    /// Rejects an access key that no client could log in with, or an oversized user. One that exists can still be changed: to be disabled, for instance.
+    pub(super) fn check_user(&self, user: &User) -> Result<Result<(), ClusterRefusal>, TableError> {
+        let stored = self.table.get(Space::State, &keys::state_text(tag::USER, &user.access_key))?;
+        if stored.is_none() && !(1..=ACCESS_KEY_BYTES_MAX).contains(&user.access_key.len()) {
+            return Ok(Err(ClusterRefusal::AccessKeyLength));
+        }
+        let bytes_max = stored.map_or(0, |row| row.len()).max(IDENTITY_BYTES_MAX);
+        if self.tracks_entries() && user.secret_key.len() + user.display_name.len() > bytes_max {
+            return Ok(Err(ClusterRefusal::IdentityTooLarge));
+        }
+        Ok(Ok(()))
+    }
+
+    pub(super) fn save_user(&mut self, user: &User) -> Result<(), TableError> {
+        self.set_entry(ConfigKey::User(user.access_key.clone()), Some(user))
     }
 
     pub(super) fn remove_user(&mut self, access_key: &str) -> Result<ClusterReply, TableError> {
@@ -36,9 +48,11 @@ impl Cluster<'_> {
     }
 
     pub(super) fn forget_user(&mut self, access_key: &str) -> Result<(), TableError> {
-        let key = keys::state_text(tag::USER, access_key);
-        self.table.remove(Space::State, &key);
-        identities::forget_quota(self.table, access_key);
+        self.remove_entry(ConfigKey::User(access_key.to_owned()))?;
+        identities::forget_quota(self, access_key)?;
+        if self.tracks_entries() && owners::usage(self.table, access_key)?.buckets == 0 {
+            return Ok(());
+        }
         let mut heir = None;
         each(self.table, tag::USER, |_, user: User| {
             if user.root && heir.is_none() {
@@ -47,7 +61,7 @@ impl Cluster<'_> {
             Ok(())
         })?;
         if let Some(heir) = heir {
-            buckets::hand_over(self.table, access_key, &heir)?;
+            buckets::hand_over(self, access_key, &heir)?;
         }
         Ok(())
     }

@@ -20,9 +20,12 @@ pub(super) struct Zero {
 
 impl Zero {
     pub(super) fn new() -> Self {
+        Self::at(Level::NEWEST)
+    }
+    pub(super) fn at(level: Level) -> Self {
         let mut zero = Self { table: MemoryTable::default(), sequence: 0 };
         let cluster = ClusterId([1; 16]);
-        zero.run(ClusterCommand::RaiseLevel { level: Level::NEWEST }).unwrap();
+        zero.run(ClusterCommand::RaiseLevel { level }).unwrap();
         zero.run(ClusterCommand::Bootstrap { cluster, index_groups: 2, root: Some(user("root")) }).unwrap();
         zero
     }

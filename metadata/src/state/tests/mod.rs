@@ -3,6 +3,7 @@
 mod backups;
 mod cases;
 mod cluster;
+mod config;
 mod events;
 mod garbage;
 mod growth;

@@ -4,7 +4,7 @@ use super::cluster::{Zero, bare};
 use super::*;
 use crate::api::cluster::{
     Bucket, BucketChange, BucketSettings, ClusterCommand, ClusterDone, ClusterRefusal, ClusterReply,
-    DefaultRetention, ObjectLock, SETTING_BYTES_MAX,
+    DefaultRetention, ObjectLock,
 };
 use crate::state::{cluster_config, query_cluster};
 use tenfour_types::{BucketName, RetentionMode, Versioning};
@@ -79,9 +79,6 @@ fn every_group_hears_of_a_change_and_of_none_that_changes_nothing() {
     zero.drive(GROUP, &mut replica);
     assert_eq!(crate::state::rows::Head::load(&replica.table).unwrap().config, after);
 
-    let long = "x".repeat(SETTING_BYTES_MAX);
-    let refused = change(&mut zero, bucket, document("policy", Some(&long)));
-    assert_eq!(refused, Err(ClusterRefusal::SettingTooLong));
     assert_eq!(change(&mut zero, BucketId(99), document("cors", None)), Err(ClusterRefusal::NoSuchBucket));
 }
 

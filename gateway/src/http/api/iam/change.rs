@@ -68,6 +68,9 @@ async fn submit<B: Backend>(backend: &B, mut change: IdentityChange) -> Result<b
                 let text = "There is no room for more users, groups, roles and policies: remove some that nobody needs.";
                 return Err(ApiError::new("LimitExceeded", 409, text));
             }
+            Err(OpError::Cluster(refusal @ ClusterRefusal::IdentityTooLarge)) => {
+                return Err(ApiError::new("LimitExceeded", 409, refusal.to_string()));
+            }
             Err(error) => return Err(error.into()),
         }
         // It may have been this very change, whose answer was lost on its way. Sent again, it changes nothing, and its answer says that it is in

@@ -47,7 +47,7 @@ pub(super) fn update(view: &View<'_>) -> Changed {
 
 pub(super) fn delete(view: &View<'_>) -> Changed {
     let key = view.required("AccessKeyId")?;
-    let owns_buckets = view.config.buckets.values().any(|bucket| bucket.owner == key);
+    let owns_buckets = !view.config.buckets_of(key).is_empty();
     Ok((view.directory.remove_key(own(view)?, key, owns_buckets)?, Xml::default()))
 }
 

@@ -1,0 +1,81 @@
+//! Secondary indexes of a directory.
+
+use super::Credential;
+use super::documents::{Rights, User};
+use tenfour_types::SharedMap;
+
+/// A set of pairs, searchable by the first element.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Relation(SharedMap<(String, String), ()>);
+
+impl Relation {
+    pub(super) fn set(&mut self, from: &str, to: &str, is_related: bool) {
+        self.0.set((from.to_owned(), to.to_owned()), is_related.then_some(()));
+    }
+
+    /// What `from` is related to, in order.
+    pub(super) fn of(&self, from: &str) -> impl Iterator<Item = &String> + use<'_> {
+        let from = from.to_owned();
+        let pairs = self.0.range((from.clone(), String::new())..);
+        pairs.map_while(move |((first, second), ())| (*first == from).then_some(second))
+    }
+}
+
+/// Lookups that would otherwise scan all users. Names are in lower case.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Indexes {
+    /// All access keys.
+    pub(super) credentials: SharedMap<String, StoredCredential>,
+    /// From an access key to the users whose documents list it.
+    pub(super) listed_by: Relation,
+    /// From a name to the keys that no document lists and that have it as their display name or access key.
+    pub(super) claims: Relation,
+    /// From a key that no document lists to its implicit entry among the users.
+    pub(super) implicit_users: SharedMap<String, String>,
+    /// Users whose documents cannot be parsed.
+    pub(super) unreadable: SharedMap<String, ()>,
+    /// From a group to its users.
+    pub(super) members: Relation,
+    /// By the ARN of a managed policy: how often it is attached, and how often it is a boundary.
+    pub(super) uses: SharedMap<String, (usize, usize)>,
+}
+
+#[derive(Debug)]
+pub(super) struct StoredCredential {
+    pub(super) display_name: String,
+    pub(super) is_enabled: bool,
+    pub(super) is_root: bool,
+}
+
+impl Indexes {
+    pub(super) fn credential<'a>(&'a self, access_key: &'a str) -> Option<Credential<'a>> {
+        let StoredCredential { display_name, is_enabled, is_root } = self.credentials.get(access_key)?;
+        Some(Credential { access_key, display_name, is_enabled: *is_enabled, is_root: *is_root })
+    }
+
+    /// Whether the key needs an implicit user.
+    pub(super) fn is_unlisted(&self, key: &Credential<'_>) -> bool {
+        !key.is_root && self.listed_by.of(key.access_key).next().is_none()
+    }
+
+    pub(super) fn set_user(&mut self, name: &str, user: &User, is_present: bool) {
+        listed_keys(user).for_each(|access_key| self.listed_by.set(access_key, name, is_present));
+        user.groups.iter().for_each(|group| self.members.set(group, name, is_present));
+        self.count_uses(&user.rights, user.boundary.as_ref(), is_present);
+    }
+
+    pub(super) fn count_uses(&mut self, rights: &Rights, boundary: Option<&String>, is_added: bool) {
+        let attached = rights.attached.iter().map(|arn| (arn, false));
+        for (arn, is_boundary) in attached.chain(boundary.map(|arn| (arn, true))) {
+            let mut uses = self.uses.get(arn).copied().unwrap_or_default();
+            let count = if is_boundary { &mut uses.1 } else { &mut uses.0 };
+            *count = if is_added { *count + 1 } else { count.saturating_sub(1) };
+            self.uses.set(arn.clone(), (uses != (0, 0)).then_some(uses));
+        }
+    }
+}
+
+/// The access keys that a user's document assigns to it.
+pub(super) fn listed_keys(user: &User) -> impl Iterator<Item = &String> {
+    user.keys.keys()
+}

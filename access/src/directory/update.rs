@@ -1,0 +1,249 @@
+//! Builds a directory from another one and the access keys and documents that differ, at a cost that depends on the difference only.
+//!
+//! The result depends on the keys and documents alone, never on the order in which they changed: all gateways must agree.
+
+use super::documents::{Account, Document, Group, ManagedPolicy, OidcProvider, Role, User, key};
+use super::indexes::{StoredCredential, listed_keys};
+use super::{Credential, Directory, Entry};
+use std::collections::BTreeSet;
+
+/// The names that a key's implicit user may get.
+fn claimed_names(key: Credential<'_>) -> [String; 2] {
+    [key.display_name, key.access_key].map(str::to_ascii_lowercase)
+}
+
+/// `None` for a document that was removed or cannot be parsed.
+fn parse<D: Document>(text: Option<&str>) -> Option<D> {
+    serde_json::from_str(text?).ok()
+}
+
+impl Directory {
+    /// From the cluster's access keys, and IAM's documents by their names.
+    pub fn read<'a>(
+        keys: impl Iterator<Item = Credential<'a>>,
+        documents: impl IntoIterator<Item = (&'a String, &'a String)>,
+    ) -> Self {
+        let documents = documents.into_iter().map(|(name, text)| (name.as_str(), Some(text.as_str())));
+        Self::default().updated(keys.map(|key| (key.access_key, Some(key))), documents)
+    }
+
+    /// This directory with some access keys and documents replaced, or removed where they are `None`. Each may occur once.
+    pub fn updated<'a>(
+        &self,
+        keys: impl Iterator<Item = (&'a str, Option<Credential<'a>>)>,
+        documents: impl Iterator<Item = (&'a str, Option<&'a str>)>,
+    ) -> Self {
+        let mut next = Self {
+            users: self.users.clone(),
+            groups: self.groups.clone(),
+            roles: self.roles.clone(),
+            policies: self.policies.clone(),
+            providers: self.providers.clone(),
+            account: self.account.clone(),
+            keys: self.keys.clone(),
+            roots: self.roots.clone(),
+            indexes: self.indexes.clone(),
+            ..Self::default()
+        };
+        let mut users = Vec::new();
+        for (document, text) in documents {
+            match document.split_once('/') {
+                Some((User::KIND, name)) => users.push((name, parse::<User>(text), text.is_some())),
+                Some((Group::KIND, name)) => next.set_group(name, parse(text)),
+                Some((Role::KIND, name)) => next.set_role(name, parse(text)),
+                Some((ManagedPolicy::KIND, name)) => {
+                    next.policies.set(name.to_owned(), parse::<ManagedPolicy>(text).map(Entry::from));
+                }
+                Some((OidcProvider::KIND, name)) => next.providers.set(name.to_owned(), parse(text)),
+                _ if document == key::<Account>("settings") => next.account = parse(text).unwrap_or_default(),
+                _ => {}
+            }
+        }
+
+        let keys: Vec<_> = keys.collect();
+        let mut changed_keys: Vec<&str> = keys.iter().map(|(access_key, _)| *access_key).collect();
+        let mut changed_names: Vec<String> =
+            keys.iter().filter_map(|(_, key)| *key).flat_map(claimed_names).collect();
+        for (name, user, _) in &users {
+            let old = self.users.get(*name).map(|entry| &entry.document);
+            changed_keys.extend(old.into_iter().chain(user).flat_map(listed_keys).map(String::as_str));
+            changed_names.push((*name).to_owned());
+        }
+        let affected = self.affected_keys(changed_keys, changed_names);
+
+        affected.iter().for_each(|access_key| next.release_key(access_key));
+        for (name, user, exists) in users {
+            next.indexes.unreadable.set(name.to_owned(), (exists && user.is_none()).then_some(()));
+            next.set_user(name, user);
+        }
+        for (access_key, key) in keys {
+            let stored = key.map(|Credential { display_name, is_enabled, is_root, .. }| StoredCredential {
+                display_name: display_name.to_owned(),
+                is_enabled,
+                is_root,
+            });
+            next.indexes.credentials.set(access_key.to_owned(), stored);
+        }
+        next.assign_keys(&affected);
+        next
+    }
+
+    /// The keys whose holders may change. Keys without a document compete for names, so the result is closed under shared names.
+    fn affected_keys<'a>(&'a self, mut keys: Vec<&'a str>, mut names: Vec<String>) -> BTreeSet<String> {
+        let (mut affected, mut visited) = (BTreeSet::new(), BTreeSet::new());
+        loop {
+            if let Some(access_key) = keys.pop() {
+                if affected.insert(access_key.to_owned()) {
+                    names.extend(self.indexes.credential(access_key).into_iter().flat_map(claimed_names));
+                }
+            } else if let Some(name) = names.pop() {
+                if !visited.contains(&name) {
+                    keys.extend(self.indexes.claims.of(&name).map(String::as_str));
+                    visited.insert(name);
+                }
+            } else {
+                return affected;
+            }
+        }
+    }
+
+    /// Undoes [`Self::assign_keys`] for one key.
+    fn release_key(&mut self, access_key: &str) {
+        self.keys.remove(access_key);
+        self.roots.remove(access_key);
+        if let Some(name) = self.indexes.implicit_users.remove(access_key) {
+            self.users.remove(name.as_str());
+        }
+        for name in self.indexes.credential(access_key).map(claimed_names).into_iter().flatten() {
+            self.indexes.claims.set(&name, access_key, false);
+        }
+    }
+
+    fn assign_keys(&mut self, access_keys: &BTreeSet<String>) {
+        let indexes = self.indexes.clone();
+        let keys: Vec<_> =
+            access_keys.iter().filter_map(|access_key| indexes.credential(access_key)).collect();
+        for key in keys.iter().filter(|key| indexes.is_unlisted(key)) {
+            for name in claimed_names(*key) {
+                self.indexes.claims.set(&name, key.access_key, true);
+            }
+        }
+        self.add_keys(&keys, &indexes);
+    }
+
+    fn set_user(&mut self, name: &str, user: Option<User>) {
+        if let Some(old) = self.users.get(name) {
+            self.indexes.set_user(name, &old.document, false);
+        }
+        if let Some(new) = &user {
+            self.indexes.set_user(name, new, true);
+        }
+        self.users.set(name.to_owned(), user.map(Entry::from));
+    }
+
+    fn set_group(&mut self, name: &str, group: Option<Group>) {
+        if let Some(old) = self.groups.get(name) {
+            self.indexes.count_uses(&old.document.rights, None, false);
+        }
+        if let Some(new) = &group {
+            self.indexes.count_uses(&new.rights, None, true);
+        }
+        self.groups.set(name.to_owned(), group.map(Entry::from));
+    }
+
+    fn set_role(&mut self, name: &str, role: Option<Role>) {
+        if let Some(Entry { document: old, .. }) = self.roles.get(name) {
+            self.indexes.count_uses(&old.rights, old.boundary.as_ref(), false);
+        }
+        if let Some(new) = &role {
+            self.indexes.count_uses(&new.rights, new.boundary.as_ref(), true);
+        }
+        self.roles.set(name.to_owned(), role.map(Entry::from));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use serde_json::json;
+    use std::collections::BTreeMap;
+
+    /// Few, so that they collide as names and as access keys, and in their case.
+    const NAMES: [&str; 6] = ["a", "A", "b", "B", "c", "no name"];
+    const POLICY: &str = "arn:aws:iam::aws:policy/AmazonS3FullAccess";
+
+    /// Everything that callers can observe.
+    fn observe(directory: &Directory) -> String {
+        let holders = NAMES.map(|key| {
+            (directory.holder_of(key), directory.of_key(key).map(|identity| identity.principal.arn.clone()))
+        });
+        let (users, roots): (Vec<_>, Vec<_>) = (directory.users().collect(), directory.root_keys().collect());
+        format!("{holders:?} {users:?} {roots:?} {:?} {:?}", directory.uses(POLICY), directory.indexes)
+    }
+
+    fn credential(key: usize, name: usize, kind: usize) -> Credential<'static> {
+        Credential {
+            access_key: NAMES[key],
+            display_name: NAMES[name],
+            is_enabled: kind != 1,
+            is_root: kind == 2,
+        }
+    }
+
+    fn document(name: &str, key: usize, kind: usize) -> String {
+        let (keys, attached) = (BTreeMap::from([(NAMES[key], 1)]), [POLICY]);
+        match kind {
+            1 => "unreadable".to_owned(),
+            2 => json!({ "entity": { "name": name }, "boundary": POLICY, "groups": ["g"] }).to_string(),
+            _ => json!({ "entity": { "name": name }, "keys": keys, "rights": { "attached": attached } })
+                .to_string(),
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn updates_give_the_same_directory_as_reading_everything(
+            batches in prop::collection::vec(prop::collection::vec((0..9, 0..6usize, 0..6usize, 0..5usize), 1..4), 1..25),
+        ) {
+            let (mut keys, mut documents) = (BTreeMap::new(), BTreeMap::new());
+            let mut directory = Directory::default();
+            for batch in batches {
+                let (mut changed_keys, mut changed_documents) = (BTreeSet::new(), BTreeSet::new());
+                for (target, first, second, kind) in batch {
+                    if target < 5 {
+                        keys.insert(NAMES[first], (kind > 0).then(|| credential(first, second, kind)));
+                        changed_keys.insert(NAMES[first]);
+                        continue;
+                    }
+                    let name = NAMES[first].to_ascii_lowercase();
+                    let path = format!("{}/{name}", if target == 8 { "role" } else { "user" });
+                    match kind {
+                        0 => documents.remove(&path),
+                        _ => documents.insert(path.clone(), document(&name, second, kind)),
+                    };
+                    changed_documents.insert(path);
+                }
+                directory = directory.updated(
+                    changed_keys.iter().map(|key| (*key, keys[key])),
+                    changed_documents.iter().map(|name| (name.as_str(), documents.get(name).map(String::as_str))),
+                );
+                let read = Directory::read(keys.values().flatten().copied(), &documents);
+                prop_assert_eq!(observe(&directory), observe(&read));
+            }
+        }
+    }
+
+    #[test]
+    fn a_changed_group_takes_effect_for_unchanged_users() {
+        let policy = r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","Action":"*","Resource":"*"}}"#;
+        let group = |name: &str| json!({ "rights": { "inline": { name: policy } } }).to_string();
+        let user = json!({ "entity": { "name": "a" }, "keys": { "a": 1 }, "groups": ["g"] }).to_string();
+        let documents = BTreeMap::from([("user/a".to_owned(), user), ("group/g".to_owned(), group("old"))]);
+        let old = Directory::read([credential(0, 0, 3)].into_iter(), &documents);
+        let name = |directory: &Directory| directory.of_key("a").unwrap().policies[0].name.clone();
+        assert!(name(&old).contains("old"));
+        let new = old.updated(std::iter::empty(), [("group/g", Some(group("new").as_str()))].into_iter());
+        assert!(name(&new).contains("new") && name(&old).contains("old") && name(&new).contains("new"));
+    }
+}

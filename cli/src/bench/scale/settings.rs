@@ -1,0 +1,261 @@
+//! More and more users and buckets: what a change, a request, a start and a backup cost.
+//!
+//! A real replica runs in this process, together with the handle and the caches of a gateway. All figures are CPU time of the whole process.
+
+use super::Course;
+use super::growth::{Figure, Growth};
+use anyhow::{Context, Result, ensure};
+use rustix::time::{ClockId, clock_gettime};
+use std::collections::BTreeMap;
+use std::io::{Cursor, Read};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::path::Path;
+use std::time::{Duration, Instant};
+use tenfour_access::directory::{self, Entity, Holder};
+use tenfour_gateway::ops::requester::{POLICY, Requester, directory};
+use tenfour_gateway::transfer::Authorise as _;
+use tenfour_metadata::api::cluster::{BucketChange, BucketSettings, IdentityChange};
+use tenfour_metadata::api::{ClusterCommand, Config, User};
+use tenfour_metadata::backup::{Backup, Catalogue, Chain, Part};
+use tenfour_metadata::restore::{InUse, ReplicaPlace, Source, State, restore};
+use tenfour_metadata::server::bench::{ClusterGroup, IndexGroup};
+use tenfour_metadata::{Metadata, MetadataConfig, MetadataServer, MetadataServerConfig};
+use tenfour_rdma::ClusterKey;
+use tenfour_types::{BucketName, ClusterId, Scaled};
+
+const CLUSTER: ClusterId = ClusterId([7; 16]);
+const SECRET: &str = "a secret key as long as a real one: 40 B";
+const BUCKETS_PER_USER: u64 = 2;
+/// Users that are created by one command.
+const USERS_PER_BATCH: u64 = 200;
+/// Changes of each kind that are measured, after a tenth as many that are not.
+const CHANGES: u64 = 200;
+const REQUESTS: u64 = 20_000;
+/// The users that send them.
+const ACTIVE_USERS: u64 = 20;
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+const START_POLL: Duration = Duration::from_millis(50);
+
+/// What a cluster with so many users costs. Blocks, and must run on a thread of a Tokio runtime that may block.
+pub(super) fn measure(course: &Course<'_>, folder: &Path, users: u64) -> Result<Vec<Figure>> {
+    let runtime = tokio::runtime::Handle::current();
+    let listen: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
+    let (key, peers) = (ClusterKey::generate(), BTreeMap::from([(1, listen)]));
+    let client = MetadataConfig::new(CLUSTER, key.clone(), vec![listen]);
+    let mut replica = MetadataServerConfig::new(1, CLUSTER, key, peers, listen, folder.join("replica"));
+    replica.index_groups = 1;
+    let root_user = Some(User { root: true, ..credential(users) });
+    let first = MetadataServerConfig { bootstrap: true, root_user, ..replica.clone() };
+    std::fs::create_dir_all(folder)?;
+    runtime.block_on(with_replica(first, &client, async |_| Ok(())))?;
+    fill(course, &replica.folder, users)?;
+
+    let (mut figures, backup) = runtime.block_on(with_replica(replica.clone(), &client, async |_| {
+        let started = cpu_time();
+        let metadata = Metadata::connect(client.clone()).await?;
+        ensure!(may_read(&metadata.config(), 0)?, "a user cannot read its own bucket");
+        let start = proportional("a gateway starts", started);
+        let mut figures = vec![
+            per_change("a user's policy changes", &metadata, users, change_user).await?,
+            per_change("a bucket's policy changes", &metadata, users, change_bucket).await?,
+            requests(&metadata.config(), users)?,
+            start,
+        ];
+        course.check()?;
+        let started = cpu_time();
+        let backup = back_up(&metadata).await?;
+        figures.push(proportional("a backup is read", started));
+        let bytes: u64 = backup.0.parts.iter().map(|part| part.bytes).sum();
+        figures.push(Figure::new("the backup: MB", Growth::Counted, bytes as f64 / 1e6));
+        Ok((figures, backup))
+    }))?;
+
+    let (started, restored) =
+        (cpu_time(), MetadataServerConfig { folder: folder.join("restored"), ..replica });
+    restore_to(&restored, backup)?;
+    runtime.block_on(with_replica(restored, &client, async |metadata| {
+        let config = metadata.config();
+        let found = (config.users.len() as u64, config.settings.len() as u64);
+        ensure!(
+            found == (users + 1, users * BUCKETS_PER_USER),
+            "the restored replica has {found:?} users and buckets"
+        );
+        Ok(())
+    }))?;
+    figures.push(proportional("it is restored, started and read", started));
+    std::fs::remove_dir_all(folder)?;
+    Ok(figures)
+}
+
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
+}
+
+fn proportional(what: &str, started: Duration) -> Figure {
+    Figure::new(format!("{what}: ms"), Growth::Proportional, (cpu_time() - started).as_secs_f64() * 1e3)
+}
+
+/// Runs a replica while `work` runs.
+async fn with_replica<T>(
+    replica: MetadataServerConfig,
+    client: &MetadataConfig,
+    work: impl AsyncFnOnce(Metadata) -> Result<T>,
+) -> Result<T> {
+    let server = MetadataServer::start(replica).await?;
+    let deadline = Instant::now() + START_TIMEOUT.scaled();
+    let result = loop {
+        match Metadata::connect(client.clone()).await {
+            Ok(metadata) if !metadata.index_groups().is_empty() => break work(metadata).await,
+            _ if Instant::now() > deadline => {
+                break Err(anyhow::anyhow!("the metadata replica did not start"));
+            }
+            _ => tokio::time::sleep(START_POLL).await,
+        }
+    };
+    server.shutdown().await;
+    result
+}
+
+fn credential(user: u64) -> User {
+    let (access_key, display_name) = (format!("AKIA{user:016}"), format!("user-{user}"));
+    User { access_key, secret_key: SECRET.to_owned(), display_name, enabled: true, root: false }
+}
+
+fn bucket_name(user: u64, number: u64) -> Result<BucketName> {
+    Ok(BucketName::new(&format!("bucket-{number}-of-user-{user}"))?)
+}
+
+/// A policy for the first bucket of a user; `principal` is empty, or that element with a comma.
+fn policy(user: u64, is_denied: bool, principal: &str) -> Result<String> {
+    let (action, bucket) =
+        (if is_denied { "s3:GetObject" } else { "s3:DeleteObject" }, bucket_name(user, 0)?);
+    let statement =
+        format!(r#"{principal}"Effect":"Deny","Action":"{action}","Resource":"arn:aws:s3:::{bucket}/*""#);
+    Ok(format!(r#"{{"Version":"2012-10-17","Statement":[{{{statement}}}]}}"#))
+}
+
+fn bucket_policy(user: u64, is_denied: bool) -> Result<String> {
+    policy(user, is_denied, r#""Principal":"*","#)
+}
+
+/// Creates the users and buckets, each with a policy, in the tables of a stopped replica: through Raft, every bucket would wait for a flush.
+fn fill(course: &Course<'_>, replica: &Path, users: u64) -> Result<()> {
+    let (mut cluster, mut index) = (ClusterGroup::open(replica)?, IndexGroup::open(replica)?);
+    for (revision, first) in (0..).zip((0..users).step_by(USERS_PER_BATCH as usize)) {
+        course.check()?;
+        let (mut change, mut buckets) =
+            (IdentityChange { revision, ..IdentityChange::default() }, Vec::new());
+        for number in first..users.min(first + USERS_PER_BATCH) {
+            let key = credential(number);
+            let entity =
+                Entity { name: key.display_name.clone(), id: key.access_key.clone(), ..Entity::default() };
+            let (keys, owner) = ([(key.access_key.clone(), 1)].into(), Some(key.access_key.clone()));
+            let mut user = directory::User { entity, keys, owner, ..directory::User::default() };
+            user.rights.inline.insert(POLICY.to_owned(), policy(number, false, "")?);
+            let name = directory::key::<directory::User>(&key.display_name);
+            change.documents.push((name, Some(serde_json::to_string(&user)?)));
+            for bucket in 0..BUCKETS_PER_USER {
+                let documents = [(POLICY.to_owned(), bucket_policy(number, false)?)].into();
+                buckets.push(ClusterCommand::CreateBucketWith {
+                    name: bucket_name(number, bucket)?,
+                    owner: key.access_key.clone(),
+                    created_ms: 1_800_000_000_000,
+                    settings: BucketSettings { documents, ..BucketSettings::default() },
+                });
+            }
+            change.put_users.push(key);
+        }
+        cluster.apply(&[ClusterCommand::ChangeIdentities { change }])?;
+        cluster.apply(&buckets)?;
+        cluster.carry_fences(&mut index)?;
+    }
+    cluster.checkpoint()?;
+    Ok(index.checkpoint()?)
+}
+
+/// Authorizes a GET as a gateway does.
+fn may_read(config: &Config, user: u64) -> Result<bool> {
+    let wants = Requester::new(&credential(user).access_key, SECRET).wants(bucket_name(user, 0)?, None);
+    Ok(wants.asking(&["s3:GetObject"], Some("key")).check(config).is_ok())
+}
+
+fn change_user(config: &Config, user: u64, is_denied: bool) -> Result<ClusterCommand> {
+    let (name, text) = (credential(user).display_name, policy(user, is_denied, "")?);
+    let documents = directory(config).put_inline(Holder::User(&name), POLICY, &text)?.documents;
+    let change =
+        IdentityChange { revision: config.identities.revision, documents, ..IdentityChange::default() };
+    Ok(ClusterCommand::ChangeIdentities { change })
+}
+
+fn change_bucket(config: &Config, user: u64, is_denied: bool) -> Result<ClusterCommand> {
+    let bucket = config.buckets.get(&bucket_name(user, 0)?).context("a bucket is missing")?.id;
+    let change =
+        BucketChange::Document { name: POLICY.to_owned(), text: Some(bucket_policy(user, is_denied)?) };
+    Ok(ClusterCommand::ChangeBucket { bucket, change })
+}
+
+/// Denies users their GETs and allows them again. A change counts from its decision to the first request that it affects.
+async fn per_change(
+    what: &str,
+    metadata: &Metadata,
+    users: u64,
+    command: fn(&Config, u64, bool) -> Result<ClusterCommand>,
+) -> Result<Figure> {
+    let (warm_up, mut started) = (CHANGES / 10, Duration::ZERO);
+    for number in 0..warm_up + CHANGES {
+        if number == warm_up {
+            started = cpu_time();
+        }
+        let (user, is_denied) = (number / 2 * users / CHANGES, number % 2 == 0);
+        let change = command(&metadata.config(), user, is_denied)?;
+        metadata.cluster(change).await??;
+        ensure!(may_read(&*metadata.refresh_config().await?, user)? != is_denied, "a change had no effect");
+    }
+    let milliseconds = (cpu_time() - started).as_secs_f64() * 1e3 / CHANGES as f64;
+    Ok(Figure::new(format!("{what}: ms"), Growth::Flat, milliseconds))
+}
+
+/// The only part of a GET that reads users and buckets.
+fn requests(config: &Config, users: u64) -> Result<Figure> {
+    let started = cpu_time();
+    for number in 0..REQUESTS {
+        ensure!(may_read(config, number % ACTIVE_USERS * users / ACTIVE_USERS)?, "a GET was denied");
+    }
+    let microseconds = (cpu_time() - started).as_secs_f64() * 1e6 / REQUESTS as f64;
+    Ok(Figure::new("a GET is authorized: µs", Growth::Constant, microseconds))
+}
+
+/// The catalogue, and the snapshot of each group.
+async fn back_up(metadata: &Metadata) -> Result<(Catalogue, Vec<Vec<u8>>)> {
+    let (mut parts, mut snapshots) = (Vec::new(), Vec::new());
+    for mut export in metadata.cut().await? {
+        let mut snapshot = Vec::new();
+        while let Some(chunk) = export.next().await? {
+            snapshot.extend_from_slice(&chunk);
+        }
+        let bytes = snapshot.len() as u64;
+        parts.push(Part { group: export.group, applied: export.applied, first: 1, pieces: 1, bytes });
+        snapshots.push(snapshot);
+    }
+    Ok((Catalogue { cluster: CLUSTER, number: 1, taken_ms: 1, parts }, snapshots))
+}
+
+fn restore_to(
+    replica: &MetadataServerConfig,
+    (catalogue, snapshots): (Catalogue, Vec<Vec<u8>>),
+) -> Result<()> {
+    let place = ReplicaPlace { address: replica.listen.into(), folder: replica.folder.clone() };
+    let mut open = |_: u64, part: &Part| {
+        let snapshot = snapshots.get(usize::from(part.group.0)).cloned().unwrap_or_default();
+        Ok(Box::new(Cursor::new(snapshot)) as Box<dyn Read + Send>)
+    };
+    let source = Source {
+        state: State::Backup { chain: &Chain::from(Backup::from(catalogue)), open: &mut open },
+        others: &BTreeMap::new(),
+        in_use: &InUse::default(),
+        shards: None,
+        tell: &mut |_| {},
+    };
+    let (restored, _) = restore(&BTreeMap::from([(1, place)]), source)?;
+    Ok(restored.publish()?)
+}

@@ -1,0 +1,208 @@
+//! Buckets, users and their settings, and the units in which they are distributed.
+//!
+//! Versions of a [`Config`] share all entries that did not change, so creating the next version, and finding what changed between two, costs as much as
+//! the change.
+
+use super::{Bucket, BucketSettings, Grouping, Identities, User};
+use crate::api::memo::Memo;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tenfour_types::{BucketId, BucketName, ConfigVersion, MetaGroupId, SharedMap};
+
+/// What every request is checked against.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Config {
+    /// Rises with every change.
+    pub version: ConfigVersion,
+    /// By name.
+    pub buckets: SharedMap<BucketName, Bucket>,
+    /// By access key.
+    pub users: SharedMap<String, User>,
+    /// The metadata group of each of the 1,024 key slots.
+    pub slots: Vec<MetaGroupId>,
+    /// Of the buckets that have any.
+    pub settings: SharedMap<BucketId, Arc<BucketSettings>>,
+    /// Who there is beside users with one key, and what they may do.
+    pub identities: Arc<Identities>,
+    /// Since when the index groups are those that the slots name, and how they came.
+    pub grouping: Grouping,
+    /// Values computed from this version.
+    #[serde(skip)]
+    pub memo: Memo,
+    /// The latest results of [`Config::derive`], shared by all versions that descend from each other.
+    #[serde(skip)]
+    pub lineage: Arc<Memo>,
+}
+
+/// Names an entry of the [`Config`]. Stored in the change log; pages follow this order.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum ConfigKey {
+    /// The assignment of key slots to metadata groups.
+    Slots,
+    /// A bucket.
+    Bucket(BucketName),
+    /// The settings of a bucket.
+    Settings(BucketId),
+    /// An access key.
+    User(String),
+    /// An identity document.
+    Document(String),
+}
+
+/// The current value of a [`ConfigKey`]; `None` if it was removed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ConfigEntry {
+    /// The assignment of key slots to metadata groups.
+    Slots(Vec<MetaGroupId>, Grouping),
+    /// A bucket.
+    Bucket(BucketName, Option<Bucket>),
+    /// The settings of a bucket.
+    Settings(BucketId, Option<Arc<BucketSettings>>),
+    /// An access key.
+    User(String, Option<User>),
+    /// An identity document.
+    Document(String, Option<String>),
+}
+
+impl ConfigEntry {
+    /// The key whose value this is.
+    pub fn key(&self) -> ConfigKey {
+        match self {
+            Self::Slots(..) => ConfigKey::Slots,
+            Self::Bucket(name, _) => ConfigKey::Bucket(name.clone()),
+            Self::Settings(bucket, _) => ConfigKey::Settings(*bucket),
+            Self::User(access_key, _) => ConfigKey::User(access_key.clone()),
+            Self::Document(name, _) => ConfigKey::Document(name.clone()),
+        }
+    }
+}
+
+/// A page of all entries, or the entries that a range of versions changed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ConfigBatch {
+    /// The version at which a page was read, or the last version whose changes are included.
+    pub version: ConfigVersion,
+    /// [`Identities::revision`] when the batch was read.
+    pub identities_revision: u64,
+    /// The values when the batch was read. They are newer than `version` if more changes follow, so a config is only consistent after the last batch.
+    pub entries: Vec<ConfigEntry>,
+    /// No further pages or changes follow.
+    pub is_last: bool,
+}
+
+/// The most recently derived value of a type, and the config that it was derived from.
+type Latest<T> = Mutex<(Config, Arc<T>)>;
+
+impl Config {
+    /// How a bucket treats its objects.
+    pub fn settings_of(&self, bucket: BucketId) -> Arc<BucketSettings> {
+        self.settings.get(&bucket).cloned().unwrap_or_default()
+    }
+
+    /// This config with a batch applied.
+    pub(crate) fn updated(mut self, batch: ConfigBatch) -> Self {
+        let identities = Arc::make_mut(&mut self.identities);
+        identities.revision = batch.identities_revision;
+        for entry in batch.entries {
+            match entry {
+                ConfigEntry::Slots(slots, grouping) => (self.slots, self.grouping) = (slots, grouping),
+                ConfigEntry::Bucket(name, bucket) => self.buckets.set(name, bucket),
+                ConfigEntry::Settings(bucket, settings) => self.settings.set(bucket, settings),
+                ConfigEntry::User(access_key, user) => self.users.set(access_key, user),
+                ConfigEntry::Document(name, text) => identities.documents.set(name, text),
+            }
+        }
+        Self { version: batch.version, memo: Memo::default(), ..self }
+    }
+
+    /// A value that depends on many entries, computed once per version and incrementally.
+    ///
+    /// `update` gets the value for another version (older or newer) and that version, and returns the value for `self`. `T::default()` must be the
+    /// value for an empty config.
+    pub fn derive<T: Default + Send + Sync + 'static>(
+        &self,
+        update: impl FnOnce(&Arc<T>, &Config) -> Arc<T>,
+    ) -> Arc<T> {
+        self.memo.shared(|| {
+            let latest = self.lineage.of(Latest::<T>::default);
+            // Concurrent callers wait here, and then find nothing left to update.
+            let mut latest = latest.lock();
+            let value = update(&latest.1, &latest.0);
+            // Keeping the lineage would be a reference cycle.
+            *latest = (Self { lineage: Arc::default(), ..self.clone() }, Arc::clone(&value));
+            value
+        })
+    }
+
+    /// The bucket of an id.
+    pub fn bucket_by_id(&self, id: BucketId) -> Option<&Bucket> {
+        self.buckets.get(self.bucket_index().by_id.get(&id)?)
+    }
+
+    /// The buckets that an access key owns, by name.
+    pub fn buckets_of(&self, owner: &str) -> Vec<&Bucket> {
+        let index = self.bucket_index();
+        let names = index.by_owner.get(owner).into_iter().flat_map(SharedMap::keys);
+        names.filter_map(|name| self.buckets.get(name)).collect()
+    }
+
+    /// The buckets that have a document, or object lock for [`BucketSettings::OBJECT_LOCK`].
+    pub fn buckets_with(&self, document: &str) -> SharedMap<BucketId, ()> {
+        let index = self.derive(|index: &Arc<DocumentIndex>, other| {
+            let mut index = DocumentIndex::clone(index);
+            for (bucket, old, new) in other.settings.diff(&self.settings) {
+                let [old, new]: [BTreeSet<&str>; 2] =
+                    [old, new].map(|settings| settings.into_iter().flat_map(|one| one.names()).collect());
+                for name in old.symmetric_difference(&new) {
+                    set_member(&mut index.0, name, *bucket, new.contains(name));
+                }
+            }
+            Arc::new(index)
+        });
+        index.0.get(document).cloned().unwrap_or_default()
+    }
+
+    fn bucket_index(&self) -> Arc<BucketIndex> {
+        self.derive(|index: &Arc<BucketIndex>, other| {
+            let mut index = BucketIndex::clone(index);
+            for (name, old, new) in other.buckets.diff(&self.buckets) {
+                if let Some(old) = old {
+                    if index.by_id.get(&old.id) == Some(name) {
+                        index.by_id.remove(&old.id);
+                    }
+                    set_member(&mut index.by_owner, &old.owner, name.clone(), false);
+                }
+                if let Some(new) = new {
+                    index.by_id.insert(new.id, name.clone());
+                    set_member(&mut index.by_owner, &new.owner, name.clone(), true);
+                }
+            }
+            Arc::new(index)
+        })
+    }
+}
+
+/// Named sets, none of which is empty.
+type Sets<T> = SharedMap<String, SharedMap<T, ()>>;
+
+#[derive(Clone, Default)]
+struct BucketIndex {
+    by_id: SharedMap<BucketId, BucketName>,
+    by_owner: Sets<BucketName>,
+}
+
+#[derive(Clone, Default)]
+struct DocumentIndex(Sets<BucketId>);
+
+fn set_member<T: Ord>(sets: &mut Sets<T>, name: &str, member: T, is_member: bool) {
+    let Some(set) = sets.get_mut(name) else {
+        sets.set(name.to_owned(), is_member.then(|| [(member, ())].into()));
+        return;
+    };
+    set.set(member, is_member.then_some(()));
+    if set.is_empty() {
+        sets.remove(name);
+    }
+}

@@ -1,0 +1,128 @@
+//! Refreshes a handle's config. Only a config that is consistent at one version is ever published.
+
+use crate::api::cluster::{ConfigBatch, ConfigEntry};
+use crate::api::{ClusterAnswer, ClusterQuery, Config, Delta};
+use crate::client::{Metadata, MetadataError, replace_if_newer, unreadable};
+use std::sync::Arc;
+use tenfour_types::ConfigVersion;
+use tenfour_types::level::{CLUSTER_QUERIES, CONFIG_ENTRIES};
+use tenfour_types::limits::CONFIG_LOG_VERSIONS;
+
+/// How much of the config a handle loads and follows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ConfigScope {
+    /// Buckets, users, their settings, and the slots.
+    Full,
+    /// The version and the slots, which suffice to route requests. Buckets and users may be missing.
+    Slots,
+}
+
+impl Metadata {
+    /// Buckets, users and slots as they are now, linearizably. Only changes are transferred.
+    pub async fn refresh_config(&self) -> Result<Arc<Config>, MetadataError> {
+        let known: Arc<Config> = self.config();
+        if self.level() < CONFIG_ENTRIES {
+            match self.whole_config(&known).await? {
+                ClusterAnswer::Config(config) => {
+                    let lineage = Arc::clone(&known.lineage);
+                    return Ok(self.publish(Config { lineage, ..Arc::unwrap_or_clone(config) }));
+                }
+                ClusterAnswer::ConfigIsNewest => return Ok(self.config()),
+                ClusterAnswer::ConfigIsPaged => self.allow(CONFIG_ENTRIES).await?,
+                _ => return Err(unreadable()),
+            }
+        }
+        if self.shared.scope == ConfigScope::Slots {
+            let batch = self.config_batch(ClusterQuery::ConfigSlots).await?.ok_or_else(unreadable)?;
+            return Ok(self.publish(Config::default().updated(batch)));
+        }
+        if let Some(config) = self.catch_up(Config::clone(&known)).await? {
+            return Ok(self.publish(config));
+        }
+        // One caller loads all pages. Those that waited only need the changes since.
+        let _loading = self.shared.loading.lock().await;
+        let known: Arc<Config> = self.config();
+        let config = match self.catch_up(Config::clone(&known)).await? {
+            Some(config) => config,
+            None => Config { lineage: Arc::clone(&known.lineage), ..self.load_pages().await? },
+        };
+        Ok(self.publish(config))
+    }
+
+    /// Returns the newest config of the handle.
+    fn publish(&self, config: Config) -> Arc<Config> {
+        replace_if_newer(&self.shared.config, Arc::new(config), |config| config.version);
+        self.config()
+    }
+
+    /// Applies all changes after the version of `config`; `None` if the change log does not reach back to it.
+    async fn catch_up(&self, mut config: Config) -> Result<Option<Config>, MetadataError> {
+        if config.version == ConfigVersion::default() {
+            return Ok(None);
+        }
+        // Each batch covers at least one version.
+        for _ in 0..CONFIG_LOG_VERSIONS {
+            let query = ClusterQuery::ConfigUpdates { known: config.version };
+            let Some(batch) = self.config_batch(query).await? else { return Ok(None) };
+            let is_last = batch.is_last;
+            config = config.updated(batch);
+            if is_last {
+                return Ok(Some(config));
+            }
+        }
+        Err(too_many_changes())
+    }
+
+    /// Pages are read at different versions. Replaying the changes since the first page makes the result consistent.
+    async fn load_pages(&self) -> Result<Config, MetadataError> {
+        let (mut config, mut after, mut first_version) = (Config::default(), None, None);
+        loop {
+            let page = self.config_batch(ClusterQuery::ConfigPage { after }).await?.ok_or_else(unreadable)?;
+            let (version, is_last) = (*first_version.get_or_insert(page.version), page.is_last);
+            after = page.entries.last().map(ConfigEntry::key);
+            config = config.updated(page);
+            if is_last && config.version == version {
+                return Ok(config);
+            }
+            if is_last {
+                return self.catch_up(Config { version, ..config }).await?.ok_or_else(too_many_changes);
+            }
+        }
+    }
+
+    async fn config_batch(&self, query: ClusterQuery) -> Result<Option<ConfigBatch>, MetadataError> {
+        match self.cluster_query(query).await? {
+            ClusterAnswer::ConfigBatch(batch) => Ok(batch),
+            _ => Err(unreadable()),
+        }
+    }
+
+    /// Below [`CONFIG_ENTRIES`], the config is one message, and changes are deltas of its encoding.
+    async fn whole_config(&self, known: &Config) -> Result<ClusterAnswer, MetadataError> {
+        let version: ConfigVersion = known.version;
+        let mut query = ClusterQuery::ConfigChangesSince { known: version };
+        if CLUSTER_QUERIES.level_of(&query) > self.level() || version == ConfigVersion::default() {
+            query = ClusterQuery::ConfigSince { known: version };
+        }
+        let answer: ClusterAnswer = self.cluster_query(query).await?;
+        let ClusterAnswer::ConfigChanges(steps) = &answer else { return Ok(answer) };
+        if let Some(config) = apply_deltas(known, steps) {
+            return Ok(ClusterAnswer::Config(Arc::new(config)));
+        }
+        tracing::warn!(%version, "the changes do not fit these buckets and users: all of them are read");
+        self.cluster_query(ClusterQuery::ConfigSince { known: version }).await
+    }
+}
+
+/// `None` when the steps do not lead on from this config.
+fn apply_deltas(config: &Config, steps: &[Arc<Delta>]) -> Option<Config> {
+    let mut bytes: Vec<u8> = postcard::to_stdvec(config).ok()?;
+    for step in steps {
+        bytes = step.apply(&bytes)?;
+    }
+    postcard::from_bytes(&bytes).ok()
+}
+
+fn too_many_changes() -> MetadataError {
+    MetadataError::Unavailable("buckets and users changed faster than they could be loaded".to_owned())
+}

@@ -1,0 +1,126 @@
+//! Reads the config in batches of bounded size: all entries in pages, or those that the change log names.
+
+use super::buckets::BucketRow;
+use super::entries::{TAGS, row_key};
+use super::{Counters, identities, number_of, splitting};
+use crate::api::cluster::{Config, ConfigBatch, ConfigEntry, ConfigKey, User};
+use crate::state::keys::{self, tag};
+use crate::state::rows;
+use crate::table::{Scan, Space, Table, TableError};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tenfour_types::{BucketId, ConfigVersion};
+
+/// A batch ends with the first entry or version that reaches this size.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// Buckets, users and slots.
+pub fn cluster_config(table: &dyn Table) -> Result<Arc<Config>, TableError> {
+    Ok(Arc::new(Config::default().updated(page(table, None, usize::MAX)?)))
+}
+
+/// The current config, built from an earlier one if the change log reaches back to it.
+pub fn cluster_config_after(table: &dyn Table, known: &Arc<Config>) -> Result<Arc<Config>, TableError> {
+    match updates(table, known.version, usize::MAX)? {
+        Some(batch) if batch.version == known.version => Ok(Arc::clone(known)),
+        Some(batch) => Ok(Arc::new(Config::clone(known).updated(batch))),
+        None => cluster_config(table),
+    }
+}
+
+/// The entries that follow `after`, or the first ones.
+pub fn config_page(table: &dyn Table, after: Option<&ConfigKey>) -> Result<ConfigBatch, TableError> {
+    page(table, after, BATCH_BYTES)
+}
+
+/// The entries that changed after a version; `None` if the change log does not reach back to it.
+pub fn config_updates(table: &dyn Table, known: ConfigVersion) -> Result<Option<ConfigBatch>, TableError> {
+    updates(table, known, BATCH_BYTES)
+}
+
+/// A final batch with the current version and the slots only.
+pub fn config_slots(table: &dyn Table) -> Result<ConfigBatch, TableError> {
+    Ok(ConfigBatch { entries: vec![slots(table)?], ..empty_batch(table)? })
+}
+
+fn empty_batch(table: &dyn Table) -> Result<ConfigBatch, TableError> {
+    let (version, identities_revision) = (Counters::load(table)?.config, identities::revision(table)?);
+    Ok(ConfigBatch { version, identities_revision, entries: Vec::new(), is_last: true })
+}
+
+fn slots(table: &dyn Table) -> Result<ConfigEntry, TableError> {
+    splitting::slots(table).map(|(slots, grouping)| ConfigEntry::Slots(slots, grouping))
+}
+
+fn page(table: &dyn Table, after: Option<&ConfigKey>, bytes_max: usize) -> Result<ConfigBatch, TableError> {
+    let mut batch = if after.is_none() { config_slots(table)? } else { empty_batch(table)? };
+    let after = after.filter(|key| **key != ConfigKey::Slots).map(row_key);
+    let mut bytes = 0;
+    for tag in TAGS.into_iter().skip_while(|tag| after.as_ref().is_some_and(|key| key.first() != Some(tag))) {
+        let start = match &after {
+            Some(key) if key.first() == Some(&tag) => [&key[..], &[0]].concat(),
+            _ => vec![tag],
+        };
+        rows::scan_prefix(table, Space::State, &[tag], &start, &mut |key, row| {
+            if bytes >= bytes_max {
+                batch.is_last = false;
+                return Ok(Scan::Stop);
+            }
+            bytes += key.len() + row.len();
+            batch.entries.push(decode(key, row)?);
+            Ok(Scan::On)
+        })?;
+    }
+    Ok(batch)
+}
+
+fn updates(
+    table: &dyn Table,
+    known: ConfigVersion,
+    bytes_max: usize,
+) -> Result<Option<ConfigBatch>, TableError> {
+    let mut batch = empty_batch(table)?;
+    let newest = std::mem::replace(&mut batch.version, known);
+    let (mut seen, mut bytes) = (BTreeSet::new(), 0);
+    while batch.version < newest && bytes < bytes_max {
+        batch.version.0 += 1;
+        let log_key = keys::state_number(tag::CONFIG_LOG, batch.version.0);
+        let Some(changed) = rows::get::<Vec<ConfigKey>>(table, Space::State, &log_key)? else {
+            return Ok(None);
+        };
+        for key in changed.into_iter().filter(|key| seen.insert(key.clone())) {
+            let row_key = row_key(&key);
+            let row = table.get(Space::State, &row_key)?;
+            bytes += row_key.len() + row.as_ref().map_or(0, Vec::len);
+            batch.entries.push(match (key, row) {
+                (ConfigKey::Slots, _) => slots(table)?,
+                (_, Some(row)) => decode(&row_key, &row)?,
+                (ConfigKey::Bucket(name), None) => ConfigEntry::Bucket(name, None),
+                (ConfigKey::Settings(bucket), None) => ConfigEntry::Settings(bucket, None),
+                (ConfigKey::User(access_key), None) => ConfigEntry::User(access_key, None),
+                (ConfigKey::Document(name), None) => ConfigEntry::Document(name, None),
+            });
+        }
+    }
+    batch.is_last = batch.version == newest;
+    Ok((known <= newest).then_some(batch))
+}
+
+/// Decodes a row with one of [`TAGS`].
+fn decode(key: &[u8], row: &[u8]) -> Result<ConfigEntry, TableError> {
+    Ok(match key.first() {
+        Some(&tag::BUCKET_NAME) => {
+            let bucket = rows::decode::<BucketRow>(row)?.bucket;
+            ConfigEntry::Bucket(bucket.name.clone(), Some(bucket))
+        }
+        Some(&tag::SETTINGS) => ConfigEntry::Settings(BucketId(number_of(key)?), Some(rows::decode(row)?)),
+        Some(&tag::USER) => {
+            let user: User = rows::decode(row)?;
+            ConfigEntry::User(user.access_key.clone(), Some(user))
+        }
+        _ => {
+            let (name, text) = rows::decode(row)?;
+            ConfigEntry::Document(name, Some(text))
+        }
+    })
+}

@@ -1,0 +1,116 @@
+//! Writes the rows that make up the config. From [`CONFIG_ENTRIES`] on, they are counted, and each version's keys are appended to a change log.
+
+use super::{Cluster, number_of};
+use crate::api::cluster::ConfigKey;
+use crate::state::keys::{self, tag};
+use crate::state::rows;
+use crate::table::{Scan, Space, Table, TableError};
+use serde::Serialize;
+use tenfour_types::level::CONFIG_ENTRIES;
+use tenfour_types::limits::{CONFIG_ENTRIES_MAX, CONFIG_LOG_VERSIONS};
+
+/// The tags of all entries except the slots, in the order of [`ConfigKey`].
+pub(super) const TAGS: [u8; 4] = [tag::BUCKET_NAME, tag::SETTINGS, tag::USER, tag::IDENTITY_DOCUMENT];
+
+pub(super) fn row_key(key: &ConfigKey) -> Vec<u8> {
+    match key {
+        ConfigKey::Slots => keys::state(tag::GROUPING),
+        ConfigKey::Bucket(name) => keys::state_text(tag::BUCKET_NAME, name.as_str()),
+        ConfigKey::Settings(bucket) => keys::state_number(tag::SETTINGS, bucket.0),
+        ConfigKey::User(access_key) => keys::state_text(tag::USER, access_key),
+        ConfigKey::Document(name) => keys::state_text(tag::IDENTITY_DOCUMENT, name),
+    }
+}
+
+fn count(table: &dyn Table) -> Result<u64, TableError> {
+    Ok(rows::get(table, Space::State, &keys::state(tag::ENTRY_COUNT))?.unwrap_or(0))
+}
+
+impl Cluster<'_> {
+    /// Whether the config is logged, indexed and limited per entry, and not as one message.
+    pub(super) fn tracks_entries(&self) -> bool {
+        self.level >= CONFIG_ENTRIES
+    }
+
+    /// Writes an entry's row, or removes it. [`Cluster::config_changed`] must follow.
+    pub(super) fn set_entry<T: Serialize>(
+        &mut self,
+        key: ConfigKey,
+        row: Option<&T>,
+    ) -> Result<(), TableError> {
+        let row_key = row_key(&key);
+        if self.tracks_entries() {
+            let existed = self.has_entry(&key)?;
+            if existed != row.is_some() && key != ConfigKey::Slots {
+                let count = count(self.table)?;
+                let count = if existed { count.saturating_sub(1) } else { count + 1 };
+                rows::put(self.table, Space::State, keys::state(tag::ENTRY_COUNT), &count)?;
+            }
+            self.changed.insert(key);
+        }
+        match row {
+            Some(row) => rows::put(self.table, Space::State, row_key, row)?,
+            None => self.table.remove(Space::State, &row_key),
+        }
+        Ok(())
+    }
+
+    pub(super) fn remove_entry(&mut self, key: ConfigKey) -> Result<(), TableError> {
+        self.set_entry::<()>(key, None)
+    }
+
+    fn has_entry(&self, key: &ConfigKey) -> Result<bool, TableError> {
+        Ok(self.table.get(Space::State, &row_key(key))?.is_some())
+    }
+
+    /// Whether writing these entries would exceed [`CONFIG_ENTRIES_MAX`]. Existing ones can always be changed.
+    pub(super) fn is_full_for(&self, keys: impl IntoIterator<Item = ConfigKey>) -> Result<bool, TableError> {
+        if !self.tracks_entries() {
+            return Ok(false);
+        }
+        let mut added = 0;
+        for key in keys {
+            added += u64::from(!self.has_entry(&key)?);
+        }
+        Ok(added > 0 && count(self.table)? + added > CONFIG_ENTRIES_MAX)
+    }
+
+    /// Counts the entries that were written before the level was raised.
+    pub(super) fn count_entries(&mut self) -> Result<(), TableError> {
+        let mut count = 0u64;
+        for tag in TAGS {
+            rows::scan_prefix(self.table, Space::State, &[tag], &[tag], &mut |_, _| {
+                count += 1;
+                Ok(Scan::On)
+            })?;
+        }
+        rows::put(self.table, Space::State, keys::state(tag::ENTRY_COUNT), &count)
+    }
+
+    /// Logs the keys that changed in the current version, and trims the log.
+    pub(super) fn log_changed_entries(&mut self) -> Result<(), TableError> {
+        if !self.tracks_entries() {
+            return Ok(());
+        }
+        let (version, changed) = (self.counters.config.0, std::mem::take(&mut self.changed));
+        rows::put(self.table, Space::State, keys::state_number(tag::CONFIG_LOG, version), &changed)?;
+        let mut expired = Vec::new();
+        rows::scan_prefix(
+            self.table,
+            Space::State,
+            &[tag::CONFIG_LOG],
+            &[tag::CONFIG_LOG],
+            &mut |key, _| {
+                if number_of(key)? + CONFIG_LOG_VERSIONS > version {
+                    return Ok(Scan::Stop);
+                }
+                expired.push(key.to_vec());
+                Ok(Scan::On)
+            },
+        )?;
+        for key in expired {
+            self.table.remove(Space::State, &key);
+        }
+        Ok(())
+    }
+}

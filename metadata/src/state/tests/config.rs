@@ -1,0 +1,232 @@
+//! The limits of bucket settings, and the config in pages and updates.
+
+use super::cluster::Zero;
+use super::*;
+use crate::api::cluster::{
+    BucketChange, ClusterCommand, ClusterDone, ClusterRefusal, ClusterReply, Config, IdentityChange, Quota,
+    User,
+};
+use crate::state::keys::{self, tag};
+use crate::state::{cluster_config, cluster_config_after, config_page, config_updates, rows};
+use tenfour_types::limits::{
+    BUCKET_ALLOWANCE_BYTES, BUCKET_SETTINGS_BYTES_MAX, CONFIG_ENTRIES_MAX, CONFIG_LOG_VERSIONS,
+    OWNER_SETTINGS_BYTES_MAX,
+};
+use tenfour_types::{BucketName, ConfigVersion, Level};
+
+const DONE: ClusterReply = Ok(ClusterDone::Done);
+const OWNER_FULL: ClusterReply =
+    Err(ClusterRefusal::OwnerSettingsFull { limit_bytes: OWNER_SETTINGS_BYTES_MAX });
+
+fn put_user(zero: &mut Zero, name: &str) -> ClusterReply {
+    let [access_key, secret_key, display_name] = [name, "secret", name].map(str::to_owned);
+    let user = User { access_key, secret_key, display_name, enabled: true, root: name == "admin" };
+    zero.run(ClusterCommand::PutUser { user })
+}
+
+fn try_create(zero: &mut Zero, name: &str, owner: &str) -> Result<BucketId, ClusterRefusal> {
+    let name = BucketName::new(name).unwrap();
+    match zero.run(ClusterCommand::CreateBucket { name, owner: owner.into(), created_ms: 1 })? {
+        ClusterDone::Bucket(bucket) => Ok(bucket.id),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn create(zero: &mut Zero, count: usize, owner: &str) -> Vec<BucketId> {
+    (0..count).map(|number| try_create(zero, &format!("{owner}-{number}"), owner).unwrap()).collect()
+}
+
+fn remove(zero: &mut Zero, bucket: BucketId) {
+    let Ok(ClusterDone::Closing { round }) = zero.run(ClusterCommand::CloseBucket { bucket }) else {
+        panic!()
+    };
+    zero.run(ClusterCommand::FinishCloseBucket { bucket, round, empty: true }).unwrap();
+}
+
+/// Sets a document that takes `bytes` together with its name.
+fn set(zero: &mut Zero, bucket: BucketId, name: &str, bytes: usize) -> ClusterReply {
+    let change = BucketChange::Document { name: name.to_owned(), text: Some("x".repeat(bytes - name.len())) };
+    zero.run(ClusterCommand::ChangeBucket { bucket, change })
+}
+
+fn set_identity(zero: &mut Zero, name: &str, text: Option<&str>) -> ClusterReply {
+    let revision = config_page(&zero.table, None).unwrap().identities_revision;
+    let documents = vec![(name.to_owned(), text.map(str::to_owned))];
+    zero.run(ClusterCommand::ChangeIdentities {
+        change: IdentityChange { revision, documents, ..Default::default() },
+    })
+}
+
+#[test]
+fn a_full_owner_blocks_neither_access_control_nor_other_owners() {
+    let mut zero = Zero::new();
+    for name in ["team", "admin"] {
+        put_user(&mut zero, name).unwrap();
+    }
+    let (buckets, other) = (create(&mut zero, 66, "team"), create(&mut zero, 1, "root")[0]);
+    let large = BUCKET_ALLOWANCE_BYTES + OWNER_SETTINGS_BYTES_MAX as usize / 64;
+    for bucket in &buckets[..64] {
+        assert_eq!(set(&mut zero, *bucket, "lifecycle", large), DONE);
+    }
+    assert_eq!(set(&mut zero, buckets[64], "lifecycle", BUCKET_ALLOWANCE_BYTES), DONE);
+    assert_eq!(set(&mut zero, buckets[64], "cors", 10), OWNER_FULL);
+
+    assert_eq!(set(&mut zero, buckets[0], "policy", 20 << 10), DONE);
+    assert_eq!(set(&mut zero, buckets[0], "publicAccessBlock", 300), DONE);
+    assert_eq!(set_identity(&mut zero, "user/team", Some("a Deny")), DONE);
+    assert_eq!(put_user(&mut zero, "new"), DONE);
+    assert_eq!(set(&mut zero, other, "lifecycle", BUCKET_SETTINGS_BYTES_MAX), DONE);
+    assert_eq!(set(&mut zero, other, "cors", 10), Err(ClusterRefusal::BucketSettingsTooLarge));
+    assert_eq!(set(&mut zero, other, "policy", 20 << 10), DONE);
+
+    // Removing a bucket or shrinking its rules frees exactly that much.
+    remove(&mut zero, buckets[0]);
+    assert_eq!(set(&mut zero, buckets[64], "lifecycle", large + 1), OWNER_FULL);
+    assert_eq!(set(&mut zero, buckets[64], "lifecycle", large), DONE);
+    assert_eq!(set(&mut zero, buckets[1], "lifecycle", large - 10), DONE);
+    assert_eq!(set(&mut zero, buckets[2], "cors", 11), OWNER_FULL);
+    assert_eq!(set(&mut zero, buckets[2], "cors", 10), DONE);
+
+    // Root inherits the buckets and has a higher limit; a new user of the same key starts from zero.
+    zero.run(ClusterCommand::RemoveUser { access_key: "team".into() }).unwrap();
+    assert_eq!(set(&mut zero, buckets[65], "lifecycle", large), DONE);
+    put_user(&mut zero, "team").unwrap();
+    let fresh = try_create(&mut zero, "fresh", "team").unwrap();
+    assert_eq!(set(&mut zero, fresh, "lifecycle", large), DONE);
+}
+
+#[test]
+fn level_3_keeps_its_limits_and_rows_until_it_is_raised() {
+    let mut zero = Zero::at(Level(3));
+    set_identity(&mut zero, &Quota::of_user("root"), Some("buckets=20")).unwrap();
+    let buckets = create(&mut zero, 20, "root");
+    assert_eq!(set(&mut zero, buckets[0], "lifecycle", 300 << 10), Err(ClusterRefusal::SettingTooLong));
+    let replies: Vec<_> =
+        buckets.iter().map(|bucket| set(&mut zero, *bucket, "lifecycle", 200 << 10)).collect();
+    assert_eq!(replies[16..18], [DONE, Err(ClusterRefusal::SettingTooLong)]);
+    for tag in [tag::CONFIG_LOG, tag::ENTRY_COUNT, tag::BUCKET_ID, tag::OWNER_USAGE] {
+        rows::scan_prefix(&zero.table, Space::State, &[tag], &[tag], &mut |key, _| panic!("{key:?}"))
+            .unwrap();
+    }
+
+    zero.run(ClusterCommand::RaiseLevel { level: Level(4) }).unwrap();
+    assert_eq!(set(&mut zero, buckets[19], "lifecycle", 300 << 10), DONE);
+    assert_eq!(try_create(&mut zero, "more", "root"), Err(ClusterRefusal::TooManyBuckets));
+    remove(&mut zero, buckets[0]);
+    assert!(try_create(&mut zero, "more", "root").is_ok());
+    let count = rows::get::<u64>(&zero.table, Space::State, &keys::state(tag::ENTRY_COUNT)).unwrap();
+    assert_eq!(count, Some(20 + 17 + 2), "buckets, their settings, root and its quota");
+}
+
+#[test]
+fn a_quota_can_raise_the_number_of_buckets() {
+    let mut zero = Zero::new();
+    set_identity(&mut zero, &Quota::of_user("root"), Some("buckets=1001")).unwrap();
+    create(&mut zero, 1001, "root");
+    assert_eq!(try_create(&mut zero, "more", "root"), Err(ClusterRefusal::TooManyBuckets));
+}
+
+#[test]
+fn a_full_cluster_still_changes_what_exists() {
+    let mut zero = Zero::new();
+    let bucket = create(&mut zero, 1, "root")[0];
+    set_identity(&mut zero, "user/a", Some("old")).unwrap();
+    rows::put(&mut zero.table, Space::State, keys::state(tag::ENTRY_COUNT), &CONFIG_ENTRIES_MAX).unwrap();
+    assert_eq!(put_user(&mut zero, "new"), Err(ClusterRefusal::TooManyBuckets));
+    assert_eq!(set_identity(&mut zero, "user/b", Some("new")), Err(ClusterRefusal::TooManyBuckets));
+    assert_eq!(try_create(&mut zero, "more", "root"), Err(ClusterRefusal::TooManyBuckets));
+    assert_eq!(put_user(&mut zero, "root"), DONE);
+    assert_eq!(set_identity(&mut zero, "user/a", Some("a longer Deny")), DONE);
+    assert_eq!(set_identity(&mut zero, "user/a", None), DONE);
+    assert_eq!(put_user(&mut zero, "new"), DONE);
+    assert_eq!(set(&mut zero, bucket, "policy", 100), DONE);
+}
+
+#[test]
+fn updates_hold_only_what_changed_and_lead_to_the_current_config() {
+    let mut zero = Zero::new();
+    for name in ["admin", "team"] {
+        put_user(&mut zero, name).unwrap();
+    }
+    let buckets = create(&mut zero, 3, "team");
+    let steps: [(&dyn Fn(&mut Zero), usize); 7] = [
+        (&|zero| drop(set(zero, buckets[0], "policy", 100)), 1),
+        (&|zero| drop(set_identity(zero, &Quota::of_user("team"), Some("bytes=1"))), 1),
+        (&|zero| drop(put_user(zero, "other")), 1),
+        (&|zero| remove(zero, buckets[0]), 2),
+        (&|zero| drop(zero.run(ClusterCommand::RemoveUser { access_key: "team".into() })), 4),
+        (&|zero| drop(try_create(zero, "team-0", "other")), 2),
+        (
+            &|zero| {
+                let (group, voters) = (MetaGroupId(3), [1].into());
+                zero.run(ClusterCommand::SplitGroup { group: MetaGroupId(1) }).unwrap();
+                zero.run(ClusterCommand::GroupCopied { group, replica: 1, has_copy: true }).unwrap();
+                zero.run(ClusterCommand::DivideGroup { group, voters }).unwrap();
+            },
+            1,
+        ),
+    ];
+    let first = cluster_config(&zero.table).unwrap();
+    let mut known = first.clone();
+    for (step, entries) in steps {
+        step(&mut zero);
+        assert_eq!(config_updates(&zero.table, known.version).unwrap().unwrap().entries.len(), entries);
+        known = cluster_config_after(&zero.table, &known).unwrap();
+        assert_eq!(known, cluster_config(&zero.table).unwrap());
+        assert_eq!(known, cluster_config_after(&zero.table, &first).unwrap());
+        // Both share their derived indexes, which therefore move back and forth.
+        for config in [&known, &std::sync::Arc::new(Config::clone(&first))] {
+            for id in (1..6).map(BucketId) {
+                assert_eq!(config.bucket_by_id(id), config.buckets.values().find(|bucket| bucket.id == id));
+            }
+            for owner in ["admin", "team", "other"] {
+                let owned = config.buckets.values().filter(|bucket| bucket.owner == owner);
+                assert_eq!(config.buckets_of(owner), owned.collect::<Vec<_>>());
+            }
+            assert!(config.buckets_with("policy").keys().eq(config.settings.keys()));
+        }
+    }
+}
+
+#[test]
+fn pages_and_updates_are_bounded() {
+    let mut zero = Zero::new();
+    let before = cluster_config(&zero.table).unwrap();
+    for bucket in create(&mut zero, 6, "root") {
+        set(&mut zero, bucket, "lifecycle", 600 << 10).unwrap();
+    }
+    set_identity(&mut zero, "user/a", Some("text")).unwrap();
+    let current = cluster_config(&zero.table).unwrap();
+
+    let (mut config, mut after, mut pages) = (Config::default(), None, 0);
+    while pages == 0 || after.is_some() {
+        let page = config_page(&zero.table, after.as_ref()).unwrap();
+        after = page.entries.last().filter(|_| !page.is_last).map(|entry| entry.key());
+        (config, pages) = (config.updated(page), pages + 1);
+    }
+    assert!(config == *current && pages == 4, "{pages} pages");
+
+    let (mut config, mut batches) = (Config::clone(&before), 0);
+    while config.version < current.version {
+        let batch = config_updates(&zero.table, config.version).unwrap().unwrap();
+        assert_eq!(batch.is_last, batch.version == current.version);
+        (config, batches) = (config.updated(batch), batches + 1);
+    }
+    assert!(config == *current && batches >= 3, "{batches} batches");
+}
+
+#[test]
+fn the_change_log_is_trimmed_and_reports_gaps() {
+    let mut zero = Zero::new();
+    for _ in 0..=CONFIG_LOG_VERSIONS {
+        put_user(&mut zero, "team").unwrap();
+    }
+    let version = cluster_config(&zero.table).unwrap().version.0;
+    let reaches = |zero: &Zero, known| config_updates(&zero.table, ConfigVersion(known)).unwrap().is_some();
+    assert!(
+        reaches(&zero, version - CONFIG_LOG_VERSIONS) && !reaches(&zero, version - CONFIG_LOG_VERSIONS - 1)
+    );
+    assert!(reaches(&zero, version) && !reaches(&zero, version + 1));
+    crate::state::restored(&mut zero.table, &crate::state::InUse::default(), None, 1).unwrap();
+    assert!(!reaches(&zero, version) && !reaches(&zero, version + 1), "a restored state is loaded again");
+}

@@ -1,0 +1,92 @@
+//! Buckets and users that exceed a message.
+
+use crate::harness::Cluster;
+use crate::members::caught_up;
+use crate::service::decided;
+use std::cell::Cell;
+use tenfour_metadata::api::cluster::{IDENTITY_BYTES_MAX, IdentityChange};
+use tenfour_metadata::api::{ClusterCommand, ClusterRefusal, ClusterReply};
+use tenfour_metadata::{ConfigScope, Metadata};
+
+async fn set(metadata: &Metadata, documents: &[(&str, &str)]) -> ClusterReply {
+    let documents: Vec<_> =
+        documents.iter().map(|(name, text)| ((*name).to_owned(), Some((*text).to_owned()))).collect();
+    decided(async || {
+        let revision = metadata.refresh_config().await?.identities.revision;
+        let change = IdentityChange { revision, documents: documents.clone(), ..IdentityChange::default() };
+        metadata.cluster(ClusterCommand::ChangeIdentities { change }).await
+    })
+    .await
+}
+
+/// Writes 5 MiB, which takes several pages.
+async fn fill(metadata: &Metadata) {
+    for number in 0..25 {
+        set(metadata, &[(&format!("m/{number}"), &"x".repeat(205 << 10))]).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_config_that_changes_while_its_pages_are_loaded_is_consistent() {
+    let mut cluster = Cluster::prepare_replicas(1, 2_000).await;
+    cluster.start_all(true).await;
+    let metadata = cluster.connect().await;
+    fill(&metadata).await;
+    let too_large = "x".repeat(IDENTITY_BYTES_MAX);
+    assert_eq!(set(&metadata, &[("m/0", &too_large)]).await, Err(ClusterRefusal::IdentityTooLarge));
+
+    // These two are on the first and the last page, and always change together.
+    let write = async |number: u32| {
+        set(&metadata, &[("a", &number.to_string()), ("z", &number.to_string())]).await.unwrap()
+    };
+    write(0).await;
+    let (acknowledged, is_done) = (Cell::new(0), Cell::new(false));
+    let writing = async {
+        while !is_done.get() {
+            write(acknowledged.get() + 1).await;
+            acknowledged.set(acknowledged.get() + 1);
+        }
+    };
+    let loading = async {
+        while acknowledged.get() < 10 {
+            let before = acknowledged.get();
+            let config = cluster.connect().await.config();
+            let documents = &config.identities.documents;
+            assert_eq!((documents.len(), &documents["a"]), (27, &documents["z"]));
+            assert!(documents["a"].parse::<u32>().unwrap() >= before, "an acknowledged change is missing");
+        }
+        is_done.set(true);
+    };
+    tokio::join!(writing, loading);
+
+    let full = decided(async || metadata.refresh_config().await).await;
+    let slots = decided(async || Metadata::connect_with(cluster.client_config(), ConfigScope::Slots).await)
+        .await
+        .config();
+    assert_eq!((slots.version, &slots.slots), (full.version, &full.slots));
+    assert!(slots.users.is_empty() && slots.identities.documents.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_was_away_catches_up_and_handles_keep_their_entries() {
+    let mut cluster = Cluster::prepare(1).await;
+    cluster.start_all(true).await;
+    let metadata = cluster.connect().await;
+    cluster.stop(3).await;
+    fill(&metadata).await;
+    for server in cluster.servers.values() {
+        server.checkpoint().await;
+    }
+    cluster.start_one(3).await.unwrap();
+    caught_up(&metadata, 3).await;
+    let before = decided(async || metadata.refresh_config().await).await;
+
+    cluster.stop(1).await;
+    set(&metadata, &[("a", "new")]).await.unwrap();
+    let after = decided(async || metadata.refresh_config().await).await;
+    assert!(
+        std::ptr::eq(&before.identities.documents["m/7"], &after.identities.documents["m/7"]),
+        "it was sent again"
+    );
+    assert!(after == cluster.connect().await.config() && after.identities.documents.len() == 26);
+}

@@ -1,0 +1,533 @@
+//! A persistent ordered map: a B-tree whose clones share every node that neither has changed.
+//!
+//! Cloning is O(1), a change is O(log n), and [`SharedMap::diff`] visits only the nodes that two maps do not share. The encoding is that of a
+//! `BTreeMap`.
+
+use serde::ser::SerializeMap as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::borrow::Borrow;
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::{Bound, Index, RangeBounds};
+use std::sync::Arc;
+
+/// A node with more slots is split.
+const SLOTS_MAX: usize = 32;
+/// A node with fewer slots is merged with a sibling.
+const SLOTS_MIN: usize = SLOTS_MAX / 4;
+
+/// An ordered map that is cheap to clone and to compare with its clones.
+pub struct SharedMap<K, V> {
+    root: Node<K, V>,
+    len: usize,
+}
+
+/// Sorted by key. Holds either values or nodes, and only the root may be empty.
+type Node<K, V> = Arc<Vec<Slot<K, V>>>;
+
+struct Slot<K, V> {
+    /// The key of the value, or the smallest key in the subtree.
+    key: Arc<K>,
+    content: Content<K, V>,
+}
+
+enum Content<K, V> {
+    Value(Arc<V>),
+    Node(Node<K, V>),
+}
+
+impl<K, V> Clone for Slot<K, V> {
+    fn clone(&self) -> Self {
+        let content = match &self.content {
+            Content::Value(value) => Content::Value(Arc::clone(value)),
+            Content::Node(node) => Content::Node(Arc::clone(node)),
+        };
+        Self { key: Arc::clone(&self.key), content }
+    }
+}
+
+impl<K, V> Slot<K, V> {
+    /// The slots for a subtree's root node: none if it is empty, and two if it is too large.
+    fn for_node(mut slots: Vec<Self>) -> impl Iterator<Item = Self> {
+        let second = if slots.len() > SLOTS_MAX { slots.split_off(slots.len() / 2) } else { Vec::new() };
+        [slots, second].into_iter().filter_map(|slots| {
+            Some(Self { key: Arc::clone(&slots.first()?.key), content: Content::Node(Arc::new(slots)) })
+        })
+    }
+
+    fn is_shared_with(&self, other: &Self) -> bool {
+        match (&self.content, &other.content) {
+            (Content::Value(one), Content::Value(other)) => Arc::ptr_eq(one, other),
+            (Content::Node(one), Content::Node(other)) => Arc::ptr_eq(one, other),
+            _ => false,
+        }
+    }
+}
+
+/// The position of the slot that has `key`, if any has it.
+fn position<K: Borrow<Q>, V, Q: Ord + ?Sized>(slots: &[Slot<K, V>], key: &Q) -> usize {
+    slots.partition_point(|slot| K::borrow(&slot.key) <= key).saturating_sub(1)
+}
+
+/// Restores the invariants after the child at `at` was changed.
+fn rebalance<K, V>(slots: &mut Vec<Slot<K, V>>, at: usize) {
+    let Slot { key, content: Content::Node(child) } = &mut slots[at] else { return };
+    let rebuilt = match child.len() {
+        SLOTS_MIN..=SLOTS_MAX => {
+            *key = Arc::clone(&child[0].key);
+            return;
+        }
+        0..SLOTS_MIN => at.saturating_sub(1)..(at.saturating_sub(1) + 2).min(slots.len()),
+        _ => at..at + 1,
+    };
+    let (start, mut merged) = (rebuilt.start, Vec::new());
+    for slot in slots.drain(rebuilt) {
+        if let Content::Node(node) = slot.content {
+            merged.extend(Arc::unwrap_or_clone(node));
+        }
+    }
+    slots.splice(start..start, Slot::for_node(merged));
+}
+
+fn insert<K: Ord, V>(node: &mut Node<K, V>, key: K, value: V) -> Option<Arc<V>> {
+    let slots = Arc::make_mut(node);
+    let end = slots.partition_point(|slot| *slot.key <= key);
+    let at = end.saturating_sub(1);
+    match slots.get_mut(at) {
+        Some(Slot { content: Content::Node(child), .. }) => {
+            let old = insert(child, key, value);
+            rebalance(slots, at);
+            old
+        }
+        Some(Slot { key: found, content: Content::Value(old) }) if **found == key => {
+            Some(std::mem::replace(old, Arc::new(value)))
+        }
+        _ => {
+            slots.insert(end, Slot { key: Arc::new(key), content: Content::Value(Arc::new(value)) });
+            None
+        }
+    }
+}
+
+/// `key` must be in the subtree.
+fn remove<K: Borrow<Q>, V, Q: Ord + ?Sized>(node: &mut Node<K, V>, key: &Q) -> Arc<V> {
+    let slots = Arc::make_mut(node);
+    let at = position(slots, key);
+    match &mut slots[at].content {
+        Content::Node(child) => {
+            let old = remove(child, key);
+            rebalance(slots, at);
+            old
+        }
+        Content::Value(old) => {
+            let old = Arc::clone(old);
+            slots.remove(at);
+            old
+        }
+    }
+}
+
+impl<K, V> SharedMap<K, V> {
+    /// The number of entries.
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Whether there are no entries.
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// The entries, ordered by key.
+    pub fn iter(&self) -> Iter<'_, K, V> {
+        Iter { path: vec![&self.root[..]] }
+    }
+
+    /// The keys, in order.
+    pub fn keys(&self) -> impl Iterator<Item = &K> + Clone {
+        self.iter().map(|(key, _)| key)
+    }
+
+    /// The values, ordered by key.
+    pub fn values(&self) -> impl Iterator<Item = &V> + Clone {
+        self.iter().map(|(_, value)| value)
+    }
+}
+
+impl<K: Ord, V> SharedMap<K, V> {
+    /// The value of `key`.
+    pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
+    where
+        K: Borrow<Q>,
+    {
+        let mut slots = &self.root[..];
+        loop {
+            let slot = slots.get(position(slots, key))?;
+            match &slot.content {
+                Content::Node(child) => slots = child,
+                Content::Value(value) => return (K::borrow(&slot.key) == key).then_some(&**value),
+            }
+        }
+    }
+
+    /// The value of `key`, which is copied first if another map shares it.
+    pub fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
+    where
+        K: Borrow<Q>,
+        V: Clone,
+    {
+        self.get(key)?;
+        let mut node = &mut self.root;
+        loop {
+            let slots = Arc::make_mut(node);
+            let at = position(slots, key);
+            match &mut slots[at].content {
+                Content::Node(child) => node = child,
+                Content::Value(value) => return Some(Arc::make_mut(value)),
+            }
+        }
+    }
+
+    /// Whether `key` has a value.
+    pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
+    where
+        K: Borrow<Q>,
+    {
+        self.get(key).is_some()
+    }
+
+    /// Returns the previous value.
+    pub fn insert(&mut self, key: K, value: V) -> Option<Arc<V>> {
+        let old = insert(&mut self.root, key, value);
+        self.len += usize::from(old.is_none());
+        if self.root.len() > SLOTS_MAX {
+            let slots = Arc::unwrap_or_clone(std::mem::take(&mut self.root));
+            self.root = Arc::new(Slot::for_node(slots).collect());
+        }
+        old
+    }
+
+    /// Returns the previous value.
+    pub fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<Arc<V>>
+    where
+        K: Borrow<Q>,
+    {
+        self.get(key)?;
+        let old = remove(&mut self.root, key);
+        self.len -= 1;
+        while let [Slot { content: Content::Node(only), .. }] = &self.root[..] {
+            self.root = Arc::clone(only);
+        }
+        Some(old)
+    }
+
+    /// Inserts `value`, or removes `key` if it is `None`.
+    pub fn set(&mut self, key: K, value: Option<V>) {
+        match value {
+            Some(value) => self.insert(key, value),
+            None => self.remove(&key),
+        };
+    }
+
+    /// Removes the entries for which `keep` returns false.
+    pub fn retain(&mut self, mut keep: impl FnMut(&K, &V) -> bool) {
+        for (key, value) in &self.clone() {
+            if !keep(key, value) {
+                self.remove(key);
+            }
+        }
+    }
+
+    /// The entries within `range`, ordered by key.
+    pub fn range<Q: Ord + ?Sized, R: RangeBounds<Q>>(&self, range: R) -> impl Iterator<Item = (&K, &V)>
+    where
+        K: Borrow<Q>,
+    {
+        let mut iter = self.iter();
+        if let Bound::Included(start) | Bound::Excluded(start) = range.start_bound() {
+            while let Some(slots) = iter.path.pop() {
+                let rest = &slots[position(slots, start)..];
+                iter.path.push(rest);
+                match rest.first() {
+                    Some(Slot { content: Content::Node(_), .. }) => iter.descend(),
+                    Some(slot) if !range.contains(K::borrow(&slot.key)) => {
+                        iter.skip_slot();
+                        break;
+                    }
+                    _ => break,
+                }
+            }
+        }
+        iter.take_while(move |(key, _)| range.contains(K::borrow(key)))
+    }
+
+    /// The keys whose values differ, in order, each with its value in `self` and in `other`.
+    pub fn diff<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = (&'a K, Option<&'a V>, Option<&'a V>)>
+    where
+        V: PartialEq,
+    {
+        let (mut left, mut right) = (self.iter(), other.iter());
+        std::iter::from_fn(move || {
+            loop {
+                let (one, other) = match (left.peek_slot(), right.peek_slot()) {
+                    (None, None) => return None,
+                    (Some(one), Some(other)) if one.is_shared_with(other) => {
+                        left.skip_slot();
+                        right.skip_slot();
+                        continue;
+                    }
+                    // Only the side with the smaller key advances.
+                    (Some(one), Some(other)) => match one.key.cmp(&other.key) {
+                        Ordering::Less => (Some(one), None),
+                        Ordering::Equal => (Some(one), Some(other)),
+                        Ordering::Greater => (None, Some(other)),
+                    },
+                    only_one => only_one,
+                };
+                let is_node =
+                    |slot: Option<&Slot<K, V>>| matches!(slot, Some(Slot { content: Content::Node(_), .. }));
+                if is_node(one) {
+                    left.descend();
+                }
+                if is_node(other) {
+                    right.descend();
+                }
+                if is_node(one) || is_node(other) {
+                    continue;
+                }
+                let (old, new) = (one.and_then(|_| left.next()), other.and_then(|_| right.next()));
+                let (key, _) = old.or(new)?;
+                let (old, new) = (old.map(|(_, value)| value), new.map(|(_, value)| value));
+                if old != new {
+                    return Some((key, old, new));
+                }
+            }
+        })
+    }
+}
+
+/// The entries of a [`SharedMap`], ordered by key.
+pub struct Iter<'a, K, V> {
+    /// The slots that remain at each depth, the deepest last.
+    path: Vec<&'a [Slot<K, V>]>,
+}
+
+impl<'a, K, V> Iter<'a, K, V> {
+    fn peek_slot(&mut self) -> Option<&'a Slot<K, V>> {
+        loop {
+            let slots: &'a [Slot<K, V>] = self.path.last()?;
+            match slots.first() {
+                Some(slot) => return Some(slot),
+                None => self.path.pop(),
+            };
+        }
+    }
+
+    fn skip_slot(&mut self) {
+        if let Some(slots) = self.path.last_mut() {
+            slots.split_off_first();
+        }
+    }
+
+    /// Replaces the next slot, if it is a node, with its children.
+    fn descend(&mut self) {
+        if let Some(Slot { content: Content::Node(child), .. }) = self.peek_slot() {
+            self.skip_slot();
+            self.path.push(child);
+        }
+    }
+}
+
+impl<'a, K, V> Iterator for Iter<'a, K, V> {
+    type Item = (&'a K, &'a V);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            let slot = self.peek_slot()?;
+            self.skip_slot();
+            match &slot.content {
+                Content::Node(child) => self.path.push(child),
+                Content::Value(value) => return Some((&*slot.key, &**value)),
+            }
+        }
+    }
+}
+
+impl<K, V> Clone for Iter<'_, K, V> {
+    fn clone(&self) -> Self {
+        Self { path: self.path.clone() }
+    }
+}
+
+impl<'a, K, V> IntoIterator for &'a SharedMap<K, V> {
+    type Item = (&'a K, &'a V);
+    type IntoIter = Iter<'a, K, V>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.iter()
+    }
+}
+
+impl<K, V> Clone for SharedMap<K, V> {
+    fn clone(&self) -> Self {
+        Self { root: Arc::clone(&self.root), len: self.len }
+    }
+}
+
+impl<K, V> Default for SharedMap<K, V> {
+    fn default() -> Self {
+        Self { root: Arc::default(), len: 0 }
+    }
+}
+
+impl<K: Ord, V: PartialEq> PartialEq for SharedMap<K, V> {
+    fn eq(&self, other: &Self) -> bool {
+        self.len == other.len && self.diff(other).next().is_none()
+    }
+}
+
+impl<K: Ord, V: Eq> Eq for SharedMap<K, V> {}
+
+impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for SharedMap<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self).finish()
+    }
+}
+
+impl<K: Ord + Borrow<Q>, V, Q: Ord + ?Sized> Index<&Q> for SharedMap<K, V> {
+    type Output = V;
+
+    fn index(&self, key: &Q) -> &V {
+        self.get(key).expect("no entry found for key")
+    }
+}
+
+impl<K: Ord, V> Extend<(K, V)> for SharedMap<K, V> {
+    fn extend<I: IntoIterator<Item = (K, V)>>(&mut self, entries: I) {
+        for (key, value) in entries {
+            self.insert(key, value);
+        }
+    }
+}
+
+impl<K: Ord, V> FromIterator<(K, V)> for SharedMap<K, V> {
+    fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
+        let mut map = Self::default();
+        map.extend(entries);
+        map
+    }
+}
+
+impl<K: Ord, V, const N: usize> From<[(K, V); N]> for SharedMap<K, V> {
+    fn from(entries: [(K, V); N]) -> Self {
+        Self::from_iter(entries)
+    }
+}
+
+impl<K: Ord, V> From<BTreeMap<K, V>> for SharedMap<K, V> {
+    fn from(entries: BTreeMap<K, V>) -> Self {
+        Self::from_iter(entries)
+    }
+}
+
+impl<K: Serialize, V: Serialize> Serialize for SharedMap<K, V> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(Some(self.len))?;
+        self.iter().try_for_each(|(key, value)| map.serialize_entry(key, value))?;
+        map.end()
+    }
+}
+
+impl<'de, K: Ord + Deserialize<'de>, V: Deserialize<'de>> Deserialize<'de> for SharedMap<K, V> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        BTreeMap::<K, V>::deserialize(deserializer).map(Self::from)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::cell::Cell;
+    use std::collections::BTreeSet;
+
+    type Model = BTreeMap<u16, u8>;
+
+    fn expected_diff<'a>(old: &'a Model, new: &'a Model) -> Vec<(&'a u16, Option<&'a u8>, Option<&'a u8>)> {
+        let keys: BTreeSet<&u16> = old.keys().chain(new.keys()).collect();
+        keys.into_iter().map(|key| (key, old.get(key), new.get(key))).filter(|(_, a, b)| a != b).collect()
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(24))]
+
+        /// Each step changes a run of keys, so that trees grow to three levels and shrink again.
+        #[test]
+        fn all_versions_match_a_btree_map(
+            steps in prop::collection::vec((0..2500u16, prop_oneof![1..4u16, 1..2500u16], 0..5u8), 1..10),
+        ) {
+            let mut versions = vec![(SharedMap::default(), Model::new())];
+            for (first, count, action) in steps {
+                let (mut map, mut model) = versions[versions.len() - 1].clone();
+                for key in first..first + count {
+                    match action {
+                        0 | 1 => assert_eq!(map.remove(&key).map(|old| *old), model.remove(&key)),
+                        2 => {
+                            let changed = map.get_mut(&key).map(|value| std::mem::replace(value, 9));
+                            assert_eq!(changed, model.get_mut(&key).map(|value| std::mem::replace(value, 9)));
+                        }
+                        _ => assert_eq!(map.insert(key, action).map(|old| *old), model.insert(key, action)),
+                    }
+                }
+                for key in [first, first + count / 2, first + count] {
+                    assert_eq!(map.get(&key), model.get(&key));
+                    assert!(map.range(key..).eq(model.range(key..)));
+                    let range = (Bound::Excluded(key), Bound::Included(key + 40));
+                    assert!(map.range::<u16, _>(range).eq(model.range::<u16, _>(range)));
+                }
+                versions.push((map, model));
+            }
+            let (last, last_model) = &versions[versions.len() - 1];
+            for (map, model) in &versions {
+                assert!(map.len() == model.len() && map.iter().eq(model));
+                assert_eq!(map.diff(last).collect::<Vec<_>>(), expected_diff(model, last_model));
+                assert_eq!(last.diff(map).collect::<Vec<_>>(), expected_diff(last_model, model));
+            }
+            let bytes = postcard::to_stdvec(last).unwrap();
+            assert_eq!(bytes, postcard::to_stdvec(last_model).unwrap());
+            assert_eq!(&postcard::from_bytes::<SharedMap<u16, u8>>(&bytes).unwrap(), last);
+        }
+    }
+
+    thread_local! {
+        static COMPARISONS: Cell<usize> = const { Cell::new(0) };
+    }
+
+    #[derive(PartialEq, Eq)]
+    struct CountedKey(u32);
+
+    impl Ord for CountedKey {
+        fn cmp(&self, other: &Self) -> Ordering {
+            COMPARISONS.set(COMPARISONS.get() + 1);
+            self.0.cmp(&other.0)
+        }
+    }
+
+    impl PartialOrd for CountedKey {
+        fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+            Some(self.cmp(other))
+        }
+    }
+
+    #[test]
+    fn diff_skips_shared_nodes() {
+        let old: SharedMap<_, _> = (0..20_000).map(|key| (CountedKey(2 * key), ())).collect();
+        let mut new = old.clone();
+        new.insert(CountedKey(7_001), ());
+        new.remove(&CountedKey(0));
+        COMPARISONS.set(0);
+        assert_eq!(old.diff(&new).map(|(key, ..)| key.0).collect::<Vec<_>>(), [0, 7_001]);
+        assert!(COMPARISONS.get() < 100, "{} comparisons", COMPARISONS.get());
+    }
+}
