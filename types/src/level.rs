@@ -93,6 +93,9 @@ pub const STORED_TOPOLOGY: Level = Level(4);
 /// From this level on a plaintext version can be rebound to an encrypted copy of its bytes.
 pub const ENCRYPT_IN_PLACE: Level = Level(4);
 
+/// From this level on buckets, users and their settings are distributed entry by entry and limited per owner, and need not fit into one message.
+pub const CONFIG_ENTRIES: Level = Level(4);
+
 /// An enum that is sent or stored, and how many variants it had when each level was complete, from [`Level::FIRST`] on.
 #[derive(Clone, Copy, Debug)]
 pub struct Grown(&'static [u32]);
