@@ -14,6 +14,7 @@ fn main() {
         kind: PrincipalKind::User,
         arn: "arn:aws:iam::000000000000:user/alice".to_owned(),
         role: None,
+        issuer: None,
         id: "AIDAALICE".to_owned(),
         name: Some("alice".to_owned()),
         canonical_id: None,

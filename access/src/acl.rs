@@ -147,7 +147,7 @@ impl Grantee {
             Self::User(id) => owner == Some(id),
             Self::Group(Group::AllUsers) => true,
             Self::Group(Group::AuthenticatedUsers) => principal.kind != PrincipalKind::Anonymous,
-            Self::Group(Group::LogDelivery) => false,
+            Self::Group(Group::LogDelivery) => principal.kind == PrincipalKind::Service,
         }
     }
 }

@@ -19,6 +19,11 @@ impl Context {
         self.0.retain(|(known, _)| !known.eq_ignore_ascii_case(key));
     }
 
+    /// Keeps only the keys for which `keep` is true. It gets their names in lower case.
+    pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
+        self.0.retain(|(key, _)| keep(key));
+    }
+
     /// The values of a key; `None` when the request has none such.
     pub fn get(&self, key: &str) -> Option<&[String]> {
         self.0.iter().find(|(known, _)| known.eq_ignore_ascii_case(key)).map(|(_, values)| values.as_slice())

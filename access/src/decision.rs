@@ -57,13 +57,26 @@ impl fmt::Display for Decision {
 ///
 /// What any policy denies is denied. Else the resource's policy may allow it directly; else something has to allow it, and so do the boundary and
 /// a policy of the session, where there are any. Root may do everything, so that it cannot be locked out; its sessions are limited by their
-/// policies.
+/// policies. A federated user may only do what its issuer may, unless the resource's policy names it; what is denied to the issuer is denied to it.
 pub fn decide(rules: &Rules<'_>, request: &Request<'_>) -> Decision {
     let is_root = request.principal.kind == PrincipalKind::Root;
     if is_root && rules.session.is_empty() {
         return Decision::allowed("root may do everything");
     }
-    asked(request, |question| decided(rules, is_root, question))
+    let decision = asked(request, |question| decided(rules, is_root, question));
+    let issuer = request.principal.issuer.as_deref().filter(|issuer| issuer.kind != PrincipalKind::Root);
+    let Some(issuer) = issuer.filter(|_| decision.is_allowed) else { return decision };
+    // The issuer chooses the session's name, which changes `aws:username`, `aws:userid` and `aws:PrincipalArn`.
+    let is_named =
+        asked(request, |question| matches!(rules.by_resource(question), Some((Naming::Directly, _))));
+    let rules = Rules { session: &[], ..*rules };
+    let of_issuer = asked(&Request { principal: issuer, ..*request }, |question| {
+        if is_named { rules.denial(question) } else { Some(decided(&rules, false, question)) }
+    });
+    match of_issuer.filter(|of_issuer| !of_issuer.is_allowed) {
+        Some(denial) => Decision::denied(format!("{}, for its issuer {}", denial.reason, issuer.arn)),
+        None => decision,
+    }
 }
 
 /// A statement that has a say in a decision.
@@ -162,12 +175,16 @@ impl Rules<'_> {
         let is_trust = OF_TRUST.iter().any(|action| question.request.action.starts_with(action));
         let by_resource = self.by_resource(question);
         match by_resource {
-            Some((Naming::Directly, by)) if self.names_session(question) => {
+            Some((Naming::Directly | Naming::Everybody, by)) if self.names_session(question) => {
                 return Err(Decision::allowed(by.to_string()));
             }
-            Some((Naming::Directly | Naming::Role, by)) => return Ok(by.to_string()),
+            Some((Naming::Directly | Naming::Everybody | Naming::Role, by)) => return Ok(by.to_string()),
             None if is_trust => return Err(Decision::denied("the role's trust policy does not allow it")),
             _ => {}
+        }
+        if question.request.principal.issuer.as_ref().is_some_and(|issuer| issuer.kind == PrincipalKind::Root)
+        {
+            return Ok("root issued the session".to_owned());
         }
         if self.owns && !is_trust {
             return Ok("the bucket's owner may do everything in it".to_owned());
@@ -218,6 +235,7 @@ mod tests {
             kind: PrincipalKind::User,
             arn: format!("arn:aws:iam::{ACCOUNT}:user/{name}"),
             role: None,
+            issuer: None,
             id: format!("AIDA{name}"),
             name: Some(name.to_owned()),
             canonical_id: Some(name.to_owned()),

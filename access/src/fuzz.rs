@@ -31,6 +31,7 @@ fn user() -> Principal {
         kind: PrincipalKind::User,
         arn: text("arn:aws:iam::000000000000:user/alice"),
         role: None,
+        issuer: None,
         id: text("AIDAALICE"),
         name: Some(text("alice")),
         canonical_id: Some(text("alice")),

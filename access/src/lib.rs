@@ -6,6 +6,7 @@ pub mod acl;
 pub mod acl_request;
 pub mod bucket_defaults;
 pub mod builtin;
+pub mod condition_keys;
 pub mod context;
 pub mod decision;
 pub mod directory;

@@ -3,6 +3,7 @@
 mod arn;
 mod bigrams;
 mod bucket;
+mod check;
 mod condition;
 mod error;
 mod json;
@@ -14,14 +15,20 @@ mod values;
 mod who;
 
 pub(crate) use bigrams::Question;
+pub use check::Finding;
 pub use condition::COPY_SOURCE;
 pub use error::PolicyError;
 pub use values::Network;
 pub use who::Naming;
+pub(crate) use who::Who;
 
 use error::Fault;
 use json::Json;
 use statement::{Kind, Statement};
+use std::collections::BTreeMap;
+
+/// The unique ids of the users, roles and role sessions that a policy names, by their ARNs at the time it was stored.
+pub type PrincipalIds = BTreeMap<String, String>;
 
 /// A policy that was read.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -115,6 +122,35 @@ impl Policy {
         let denials = all.iter().filter(|statement| !statement.allows).count();
         let is_public = all.iter().any(public::is_public);
         Ok(Self { statements: all.into(), denials, is_public })
+    }
+
+    /// Makes the policy match these principals by id instead of by ARN.
+    #[must_use]
+    pub fn bound(mut self, ids: &PrincipalIds) -> Self {
+        let elements = self.statements.iter_mut().filter_map(|statement| statement.who.as_mut());
+        for who in elements.flat_map(|element| element.list.iter_mut()) {
+            if let Who::Arn(arn) = who
+                && let Some(id) = ids.get(&**arn)
+            {
+                *who = Who::Bound { arn: arn.clone(), id: id.as_str().into() };
+            }
+        }
+        self
+    }
+
+    /// Whether a `Deny` names this ARN without being bound to an id, so that renaming its user would end the `Deny`.
+    pub fn has_unbound_deny(&self, arn: &str) -> bool {
+        let elements = self.statements[..self.denials].iter().filter_map(|statement| statement.who.as_ref());
+        let mut principals = elements.filter(|element| !element.is_negated).flat_map(|element| &element.list);
+        principals.any(|who| matches!(who, Who::Arn(named) if **named == *arn))
+    }
+
+    /// The entries of all `Principal` and `NotPrincipal` elements.
+    pub(crate) fn principals(&self) -> impl Iterator<Item = &Who> {
+        self.statements
+            .iter()
+            .filter_map(|statement| statement.who.as_ref())
+            .flat_map(|element| &element.list)
     }
 
     /// Whether it lets the public in, as S3 has it for `GetBucketPolicyStatus` and the block of public access.

@@ -1,5 +1,10 @@
 //! Who asks.
 
+use std::sync::Arc;
+
+/// The service principal that writes server access logs.
+pub const LOG_DELIVERY: &str = "logging.s3.amazonaws.com";
+
 /// The one account of a cluster, the same in all, so that policies can be carried from one to another.
 pub const ACCOUNT: &str = "000000000000";
 
@@ -18,6 +23,8 @@ pub enum PrincipalKind {
     Federated,
     /// For whom a user asked for credentials.
     FederatedUser,
+    /// The cluster itself, acting as one of Amazon's services. Its name is in [`Principal::id`].
+    Service,
 }
 
 /// Who asks, as policies name it.
@@ -27,8 +34,10 @@ pub struct Principal {
     pub kind: PrincipalKind,
     /// `arn:aws:iam::ACCOUNT:user/alice`, or `arn:aws:sts::ACCOUNT:assumed-role/ROLE/SESSION`; empty for nobody.
     pub arn: String,
-    /// The role of a session, `arn:aws:iam::ACCOUNT:role/ROLE`, or the user who asked for its credentials.
+    /// The role of a session, `arn:aws:iam::ACCOUNT:role/ROLE`.
     pub role: Option<String>,
+    /// The user who requested the token of a federated user.
+    pub issuer: Option<Arc<Principal>>,
     /// `aws:userid`: a user's unique id, or `ROLE-ID:SESSION`.
     pub id: String,
     /// `aws:username`, of users.
@@ -44,6 +53,7 @@ impl Principal {
             kind: PrincipalKind::Anonymous,
             arn: String::new(),
             role: None,
+            issuer: None,
             id: "anonymous".to_owned(),
             name: None,
             canonical_id: None,
@@ -55,16 +65,19 @@ impl Principal {
         Self {
             kind: PrincipalKind::Federated,
             arn: provider.to_owned(),
-            role: None,
             id: subject.to_owned(),
-            name: None,
-            canonical_id: None,
+            ..Self::anonymous()
         }
+    }
+
+    /// The service that writes server access logs.
+    pub fn log_delivery() -> Self {
+        Self { kind: PrincipalKind::Service, id: LOG_DELIVERY.to_owned(), ..Self::anonymous() }
     }
 
     /// Whether it has credentials of this cluster.
     pub fn is_of_the_account(&self) -> bool {
-        !matches!(self.kind, PrincipalKind::Anonymous | PrincipalKind::Federated)
+        !matches!(self.kind, PrincipalKind::Anonymous | PrincipalKind::Federated | PrincipalKind::Service)
     }
 
     /// Whether its token is of an identity provider, which is named by its ARN or by its host and path.

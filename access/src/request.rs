@@ -49,18 +49,29 @@ impl<'a> Request<'a> {
     pub fn values(&self, key: &str) -> Option<Values<'a>> {
         let Some(name) = key.strip_prefix("aws:") else { return self.context.lowered(key).map(Values::Many) };
         let principal = self.principal;
+        let is_service = principal.kind == PrincipalKind::Service;
+        let is_anonymous = principal.kind == PrincipalKind::Anonymous;
         let known = match name {
             "username" => principal.name.as_deref(),
             "userid" => Some(principal.id.as_str()),
-            "principalarn" if principal.kind == PrincipalKind::FederatedUser => Some(principal.arn.as_str()),
             "principalarn" => {
                 principal.role.as_deref().or(Some(principal.arn.as_str())).filter(|arn| !arn.is_empty())
             }
+            "principalaccount" if is_anonymous => Some("anonymous"),
             "principalaccount" => principal.is_of_the_account().then_some(ACCOUNT),
+            "principalisawsservice" => (!is_anonymous).then_some(if is_service { "true" } else { "false" }),
+            "principalservicename" | "principalservicenameslist" => {
+                is_service.then_some(principal.id.as_str())
+            }
+            // On Amazon it is S3 that calls KMS, on behalf of the principal.
+            "viaawsservice" => Some(if self.action.starts_with("kms:") { "true" } else { "false" }),
+            "viaawsmcpservice" => Some("false"),
+            "resourceaccount" => Some(ACCOUNT),
             "principaltype" => Some(match principal.kind {
                 PrincipalKind::Anonymous => "Anonymous",
                 PrincipalKind::Root => "Account",
                 PrincipalKind::User => "User",
+                PrincipalKind::Service => "Service",
                 PrincipalKind::AssumedRole => "AssumedRole",
                 PrincipalKind::Federated | PrincipalKind::FederatedUser => "FederatedUser",
             }),

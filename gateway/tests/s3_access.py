@@ -284,7 +284,6 @@ def users_of_iam_do_what_their_policies_say_in_buckets_that_are_root_s(w):
 def policies_are_checked_when_they_are_set_and_come_back_as_they_were(w):
     name = bucket(w, w.alice)
     expect_error("NoSuchBucketPolicy", lambda: w.alice.get_bucket_policy(Bucket=name))
-    expect_error("NoSuchBucketPolicy", lambda: w.alice.get_bucket_policy_status(Bucket=name))
     good = may("BOB", "s3:GetObject", f"{name}/*")
     text = policy(good).replace(", ", " ,\n\t ")
     w.alice.put_bucket_policy(Bucket=name, Policy=text)

@@ -353,6 +353,7 @@ def terraform_finds_a_bucket_as_it_expects(w):
         ("get_bucket_accelerate_configuration", {}),
         ("get_bucket_request_payment", {"Payer": "BucketOwner"}),
         ("get_bucket_logging", {}),
+        ("get_bucket_policy_status", {"PolicyStatus": {"IsPublic": False}}),
         ("get_bucket_ownership_controls", {"OwnershipControls": {"Rules": [{"ObjectOwnership": "BucketOwnerEnforced"}]}}),
     ]:
         assert ask(call) == expected, (call, ask(call))
@@ -360,7 +361,6 @@ def terraform_finds_a_bucket_as_it_expects(w):
     assert len(blocked) == 4 and all(blocked.values()), blocked
     for call, code in [
         ("get_bucket_policy", "NoSuchBucketPolicy"),
-        ("get_bucket_policy_status", "NoSuchBucketPolicy"),
         ("get_bucket_cors", "NoSuchCORSConfiguration"),
         ("get_bucket_website", "NoSuchWebsiteConfiguration"),
         ("get_bucket_lifecycle_configuration", "NoSuchLifecycleConfiguration"),

@@ -3,6 +3,7 @@
 //! Fields may be added; what an older document lacks is empty.
 
 use crate::ACCOUNT;
+use crate::policy::PrincipalIds;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -106,6 +107,9 @@ pub struct Role {
     pub description: Option<String>,
     /// Who may assume it: a policy.
     pub trust: String,
+    /// The principals of `trust`. Empty if an earlier release stored it: they are then matched by ARN.
+    #[serde(skip_serializing_if = "PrincipalIds::is_empty")]
+    pub trust_ids: PrincipalIds,
     /// Longest session, seconds.
     pub session_s_max: u32,
     /// Its policies.

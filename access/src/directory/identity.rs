@@ -2,6 +2,7 @@
 
 use super::documents::{Document as _, Rights, User};
 use super::error::IamError;
+use super::principals::session_arn;
 use super::rights::Holder;
 use super::{Directory, Entry};
 use crate::session::SessionOf;
@@ -46,6 +47,7 @@ impl Identity {
             kind: PrincipalKind::Root,
             arn: format!("arn:aws:iam::{ACCOUNT}:root"),
             role: None,
+            issuer: None,
             id: access_key.to_owned(),
             name: None,
             canonical_id: Some(access_key.to_owned()),
@@ -57,6 +59,7 @@ impl Identity {
             kind: PrincipalKind::User,
             arn: user.arn(),
             role: None,
+            issuer: None,
             id: user.entity.id.clone(),
             name: Some(user.entity.name.clone()),
             canonical_id: user.owner.clone(),
@@ -134,11 +137,9 @@ impl Directory {
         Some(Identity { policies, boundary, ..Identity::user(user) })
     }
 
-    /// What people wrote on a user, or on the role that somebody is in. Who got credentials from a user has tags of its own alone.
+    /// What people wrote on a user, or on the role that somebody is in. A federated user inherits its issuer's tags.
     pub fn tags_of(&self, principal: &Principal) -> Option<&BTreeMap<String, String>> {
-        if principal.kind == PrincipalKind::FederatedUser {
-            return None;
-        }
+        let principal = principal.issuer.as_deref().unwrap_or(principal);
         let role = principal.role.as_ref().and_then(|arn| arn.rsplit('/').next());
         let entity = match (role, &principal.name) {
             (Some(role), _) => &self.role(role).ok()?.entity,
@@ -163,18 +164,19 @@ impl Directory {
         Some(Identity { session: limits, ..of })
     }
 
-    /// Who got credentials from a user. Root's sessions are limited as they are.
+    /// A federated user, with the policies and buckets of its issuer.
     fn federated(&self, access_key: &str, name: &str) -> Option<Identity> {
-        let mut identity = (*self.of_key(access_key)?).clone();
-        let principal = &mut identity.principal;
-        let arn = format!("arn:aws:sts::{ACCOUNT}:federated-user/{name}");
-        let user = std::mem::replace(&mut principal.arn, arn);
-        principal.id = format!("{ACCOUNT}:{name}");
-        principal.name = None;
-        if principal.kind != PrincipalKind::Root {
-            (principal.kind, principal.role) = (PrincipalKind::FederatedUser, Some(user));
-        }
-        Some(identity)
+        let issuer = (*self.of_key(access_key)?).clone();
+        let principal = Principal {
+            kind: PrincipalKind::FederatedUser,
+            arn: format!("arn:aws:sts::{ACCOUNT}:federated-user/{name}"),
+            role: None,
+            id: format!("{ACCOUNT}:{name}"),
+            name: None,
+            canonical_id: issuer.principal.canonical_id.clone(),
+            issuer: Some(Arc::new(issuer.principal.clone())),
+        };
+        Some(Identity { principal, ..issuer })
     }
 
     fn role_identity(&self, role: &str, id: &str, session: &str) -> Option<Identity> {
@@ -188,6 +190,7 @@ impl Directory {
                 kind: PrincipalKind::AssumedRole,
                 arn: String::new(),
                 role: Some(document.arn()),
+                issuer: None,
                 id: String::new(),
                 name: None,
                 canonical_id: None,
@@ -197,8 +200,7 @@ impl Directory {
             Some(Arc::new(Identity { policies, boundary, ..Identity::new(principal) }))
         };
         let mut identity = (**compiled.get_or_init(read).as_ref()?).clone();
-        identity.principal.arn =
-            format!("arn:aws:sts::{ACCOUNT}:assumed-role/{}/{session}", document.entity.name);
+        identity.principal.arn = session_arn(document, session);
         identity.principal.id = format!("{id}:{session}");
         Some(identity)
     }

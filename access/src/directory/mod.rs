@@ -12,6 +12,7 @@ mod identity;
 mod keys;
 mod names;
 mod policies;
+mod principals;
 mod rights;
 mod roles;
 #[cfg(test)]

@@ -26,12 +26,12 @@ pub struct RoleUpdate<'a> {
 }
 
 impl RoleUpdate<'_> {
-    fn apply(self, role: &mut Role) -> Result<(), IamError> {
+    fn apply(self, directory: &Directory, role: &mut Role) -> Result<(), IamError> {
         if let Some(trust) = self.trust {
             if limits::size(trust) > limits::TRUST {
                 return Err(IamError::quota("ACLSizePerRole", limits::TRUST));
             }
-            Policy::of_trust(trust)?;
+            role.trust_ids = directory.bind(&Policy::of_trust(trust)?)?;
             trust.clone_into(&mut role.trust);
         }
         if let Some(description) = self.description {
@@ -70,7 +70,7 @@ impl Directory {
     /// Who may assume a role, as decisions know it; `None` when that cannot be read, so nobody may.
     pub fn trust(&self, role: &Role) -> Option<Named> {
         let name = format!("the trust policy of the role {}", role.entity.name);
-        Some(Named { name, policy: Policy::of_trust(&role.trust).ok()? })
+        Some(Named { name, policy: role.trust_policy().ok()? })
     }
 
     /// Makes a role.
@@ -88,14 +88,14 @@ impl Directory {
         }
         let boundary = boundary.map(|arn| self.attachable(arn)).transpose()?;
         let mut role = Role { entity, boundary, session_s_max: *SESSION_S.start(), ..Role::default() };
-        said.apply(&mut role)?;
+        said.apply(self, &mut role)?;
         Ok((Changes::put(&role)?, role))
     }
 
     /// Says something else of a role.
     pub fn update_role(&self, name: &str, said: RoleUpdate<'_>) -> Result<Changes, IamError> {
         let mut role = self.role(name)?.clone();
-        said.apply(&mut role)?;
+        said.apply(self, &mut role)?;
         Changes::put(&role)
     }
 

@@ -248,7 +248,7 @@ fn who_got_credentials_from_a_user_may_do_no_more_than_both_say() {
     let page = session("alice", &[READ]).unwrap();
     assert_eq!(page.principal.arn, "arn:aws:sts::000000000000:federated-user/page");
     assert_eq!((page.principal.id.as_str(), page.principal.name.as_deref()), ("000000000000:page", None));
-    assert!(directory.tags_of(&page.principal).is_none());
+    assert_eq!(directory.tags_of(&page.principal), Some(&directory.user("alice").unwrap().entity.tags));
     assert!(may_read(&page) && !may_read(&session("alice", &[]).unwrap()));
     assert!(may_read(&session("root", &[READ]).unwrap()) && !may_read(&session("root", &[]).unwrap()));
     assert!(session("nobody", &[READ]).is_none());

@@ -2,8 +2,8 @@
 
 use super::arn::Arn;
 use super::error::Fault;
+use super::pattern::Pattern;
 use super::statement::{Among, Statement};
-use crate::{Context, Principal, Request};
 
 /// Actions on objects, without `s3:` and in lower case.
 const OF_OBJECTS: [&str; 33] = [
@@ -43,7 +43,7 @@ const OF_OBJECTS: [&str; 33] = [
 ];
 
 /// Actions on buckets.
-const OF_BUCKETS: [&str; 54] = [
+const OF_BUCKETS: [&str; 55] = [
     "createbucket",
     "createbucketmetadatatableconfiguration",
     "deletebucket",
@@ -76,6 +76,7 @@ const OF_BUCKETS: [&str; 54] = [
     "listbucket",
     "listbucketmultipartuploads",
     "listbucketversions",
+    "listtagsforresource",
     "putaccelerateconfiguration",
     "putanalyticsconfiguration",
     "putbucketacl",
@@ -100,6 +101,15 @@ const OF_BUCKETS: [&str; 54] = [
     "untagresource",
 ];
 
+fn is_any(action: &Pattern, names: &[&str]) -> bool {
+    names.iter().any(|name| action.matches_action(&format!("s3:{name}")))
+}
+
+/// Whether a pattern matches any action on buckets or objects.
+pub(super) fn is_s3_action(action: &Pattern) -> bool {
+    is_any(action, &OF_OBJECTS) || is_any(action, &OF_BUCKETS) || is_any(action, &["listallmybuckets"])
+}
+
 /// Refuses a statement that is not about this bucket.
 pub(super) fn check(statement: &Statement, bucket: &str) -> Result<(), Fault> {
     let resources = statement.resources.iter().flat_map(|resources| &resources.list);
@@ -108,16 +118,9 @@ pub(super) fn check(statement: &Statement, bucket: &str) -> Result<(), Fault> {
     }
     let are_named = statement.resources.as_ref().is_some_and(|resources| !resources.is_negated);
     let (of_bucket, of_objects): (Vec<&Arn>, Vec<&Arn>) = resources.partition(|arn| arn.is_bucket(bucket));
-    let (principal, context) = (Principal::anonymous(), Context::default());
     let Among { list, is_negated } = &statement.actions;
     for action in list {
-        let is_any = |known: &[&str]| {
-            known.iter().any(|name| {
-                let request = Request { principal: &principal, action: "", resource: "", context: &context };
-                action.matches(&format!("s3:{name}"), &request)
-            })
-        };
-        let (on_objects, on_buckets) = (is_any(&OF_OBJECTS), is_any(&OF_BUCKETS));
+        let (on_objects, on_buckets) = (is_any(action, &OF_OBJECTS), is_any(action, &OF_BUCKETS));
         if !on_objects && !on_buckets {
             return Err(Fault::new("Policy has invalid action"));
         }

@@ -5,6 +5,7 @@ use super::error::Fault;
 use super::json::Json;
 use super::pattern::{Pattern, Syntax};
 use super::values::{Network, boolean, date, number};
+use crate::condition_keys::normalize;
 use crate::request::{Request, Values};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -101,7 +102,7 @@ impl Condition {
         let test = Test::read(positive, &values, has_variables)?;
         let test = test.filter(|test| !matches!(test, Test::Null(_)) || of == Of::One && !may_be_missing);
         let test = test.ok_or_else(|| Fault::new(format!("Invalid Condition type : {operator}")))?;
-        Ok(Self { key: key.to_lowercase().into(), of, may_be_missing, is_negated, test })
+        Ok(Self { key: normalize(key), of, may_be_missing, is_negated, test })
     }
 
     /// Whether it holds. Of values that are not what the operator compares it is not known, and then an `Allow` does not count, and a
@@ -114,14 +115,18 @@ impl Condition {
         // A set of nothing but an empty text is empty.
         let values =
             values.filter(|values| self.of == Of::One || values.iter().any(|value| !value.is_empty()));
-        let Some(values) = values else {
-            return match self.of {
-                Of::All => true,
-                Of::Any => self.may_be_missing,
-                Of::One => self.may_be_missing || self.is_negated,
-            };
-        };
+        let Some(values) = values else { return self.holds_without_key() };
         self.holds_of(values, request).unwrap_or(!allows)
+    }
+
+    /// Whether it holds for a request that lacks its key.
+    pub(super) fn holds_without_key(&self) -> bool {
+        match (&self.test, self.of) {
+            (Test::Null(wanted), _) => wanted.contains(&true),
+            (_, Of::All) => true,
+            (_, Of::Any) => self.may_be_missing,
+            (_, Of::One) => self.may_be_missing || self.is_negated,
+        }
     }
 
     fn holds_of(&self, values: Values<'_>, request: &Request<'_>) -> Option<bool> {

@@ -3,7 +3,9 @@
 //! Matching takes no memory and goes back to the last `*` only, so its time is at most the text's length times the pattern's.
 
 use super::error::Fault;
+use crate::condition_keys::normalize;
 use crate::request::Request;
+use crate::{Context, Principal};
 
 /// More in one text are refused: they make it slow, and nobody needs them.
 const WILDCARDS_MAX: usize = 128;
@@ -98,7 +100,14 @@ impl Pattern {
         }
     }
 
-    /// The same whatever the case of both.
+    /// Whether a pattern of actions matches this one. Such patterns are in lower case and have no variables.
+    pub(super) fn matches_action(&self, action: &str) -> bool {
+        let (principal, context) = (Principal::anonymous(), Context::default());
+        let request = Request { principal: &principal, action: "", resource: "", context: &context };
+        self.matches(&action.to_ascii_lowercase(), &request)
+    }
+
+    /// Like [`Self::matches`], ignoring case.
     pub(super) fn matches_any_case(&self, text: &str, request: &Request<'_>) -> bool {
         let lower = |text: &str| text.to_lowercase();
         match self {
@@ -183,7 +192,7 @@ fn variable(text: &str) -> Result<(Piece, &str), Fault> {
     let end = inner.find(['}', ',']).ok_or_else(invalid)?;
     let key = inner[..end].trim();
     let is_key = key.contains(':') && !key.contains(['$', '{', '*', '?', '\'']);
-    let key: Box<str> = if is_key { key.to_lowercase().into() } else { return Err(invalid()) };
+    let key: Box<str> = if is_key { normalize(key) } else { return Err(invalid()) };
     let after = &inner[end..];
     if let Some(after) = after.strip_prefix('}') {
         return Ok((Piece::Variable(key, None), after));

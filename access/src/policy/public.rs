@@ -5,9 +5,11 @@ use super::condition::{Condition, Test};
 use super::pattern::Pattern;
 use super::statement::Statement;
 use super::who::Who;
+use crate::{Context, Principal, Request};
 
-/// Conditions on these limit access, if their values are fixed.
-const KEYS: [&str; 13] = [
+/// Conditions on these limit access, if their values are fixed. None of them is under the caller's control. Amazon also lists the KMS key id,
+/// which is a request header.
+const KEYS: [&str; 12] = [
     "aws:principalorgid",
     "aws:principalarn",
     "aws:principalaccount",
@@ -18,7 +20,6 @@ const KEYS: [&str; 13] = [
     "aws:sourcevpce",
     "aws:sourceowner",
     "aws:sourceaccount",
-    "s3:x-amz-server-side-encryption-aws-kms-key-id",
     "s3:dataaccesspointarn",
     "s3:dataaccesspointaccount",
 ];
@@ -32,7 +33,10 @@ pub(super) fn is_public(statement: &Statement) -> bool {
 }
 
 fn limits(condition: &Condition) -> bool {
-    if !condition.is_positive() {
+    // Unsigned requests have values for some keys, such as `anonymous` for `aws:userid`.
+    let (principal, context) = (Principal::anonymous(), Context::default());
+    let unsigned = Request { principal: &principal, action: "", resource: "", context: &context };
+    if !condition.is_positive() || condition.holds(&unsigned, true) {
         return false;
     }
     match &condition.test {

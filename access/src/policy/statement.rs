@@ -93,6 +93,11 @@ impl Statement {
             && self.conditions.iter().all(|condition| condition.holds(request, self.allows))
     }
 
+    /// Whether its `Action` or `NotAction` element covers an action.
+    pub(super) fn has_action(&self, action: &str) -> bool {
+        self.actions.has(|pattern| pattern.matches_action(action))
+    }
+
     /// How it names who asks, if it does.
     pub(super) fn naming(&self, request: &Request<'_>) -> Option<Naming> {
         match &self.who {

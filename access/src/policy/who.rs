@@ -2,23 +2,27 @@
 
 use super::error::Fault;
 use super::json::Json;
-use crate::{ACCOUNT, Principal};
+use crate::{ACCOUNT, Principal, PrincipalKind};
 
 /// One principal of a statement.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Who {
+pub(crate) enum Who {
     /// `*`
     Everybody,
     /// Everybody who has credentials of this cluster: it leaves it to their own policies what they may do.
     Account,
     /// A user, a role or the session of one, by its ARN.
     Arn(Box<str>),
+    /// The same, by the unique id that the ARN stood for when the policy was stored.
+    Bound { arn: Box<str>, id: Box<str> },
     /// An owner of buckets.
     Canonical(Box<str>),
     /// An identity provider.
     Federated(Box<str>),
-    /// Amazon's services, and other accounts: nobody here.
-    Nobody,
+    /// One of Amazon's services.
+    Service(Box<str>),
+    /// Matches nobody: a cluster is a single account.
+    OtherAccount(Box<str>),
 }
 
 /// How a statement names who asks. What is further down counts for more.
@@ -26,9 +30,11 @@ pub(super) enum Who {
 pub enum Naming {
     /// By its account alone: its own policies have to allow it too.
     Account,
-    /// By its role: limited by boundary and session.
+    /// By the role or user that its session comes from: limited by boundary and session.
     Role,
-    /// Itself, or everybody.
+    /// By `*`.
+    Everybody,
+    /// Itself.
     Directly,
 }
 
@@ -59,14 +65,14 @@ impl Who {
             "AWS" => Self::of_arn(name),
             _ if name.is_empty() || name.contains('*') => None,
             "CanonicalUser" => Some(Self::Canonical(name.into())),
-            "Federated" => Some(Self::Federated(name.into())),
-            "Service" => name.contains('.').then_some(Self::Nobody),
+            "Federated" => Some(Self::Federated(name.strip_suffix('/').unwrap_or(name).into())),
+            "Service" => name.contains('.').then(|| Self::Service(name.into())),
             _ => None,
         }
     }
 
     fn of_account(account: &str) -> Self {
-        if account == ACCOUNT { Self::Account } else { Self::Nobody }
+        if account == ACCOUNT { Self::Account } else { Self::OtherAccount(account.into()) }
     }
 
     fn of_arn(arn: &str) -> Option<Self> {
@@ -91,17 +97,30 @@ impl Who {
 
     /// How it names somebody, if it does.
     pub(super) fn names(&self, principal: &Principal) -> Option<Naming> {
-        match self {
-            Self::Everybody => Some(Naming::Directly),
+        let directly = |matches: bool| matches.then_some(Naming::Directly);
+        let named = match self {
+            Self::Everybody => Some(Naming::Everybody),
             Self::Account => principal.is_of_the_account().then_some(Naming::Account),
             Self::Arn(arn) if **arn == *principal.arn => Some(Naming::Directly),
             Self::Arn(arn) => (principal.role.as_deref() == Some(arn)).then_some(Naming::Role),
+            Self::Bound { id, .. } => match principal.kind {
+                PrincipalKind::AssumedRole if principal.id.split(':').next() == Some(id) => {
+                    Some(Naming::Role)
+                }
+                PrincipalKind::AssumedRole | PrincipalKind::User => directly(**id == *principal.id),
+                _ => None,
+            },
+            // A federated user carries its issuer's canonical id, to own what it writes. That does not name the session.
             Self::Canonical(id) => {
-                (principal.canonical_id.as_deref() == Some(id)).then_some(Naming::Directly)
+                directly(principal.issuer.is_none() && principal.canonical_id.as_deref() == Some(id))
             }
-            Self::Federated(provider) => principal.is_of_provider(provider).then_some(Naming::Directly),
-            Self::Nobody => None,
-        }
+            Self::Federated(provider) => directly(principal.is_of_provider(provider)),
+            Self::Service(name) => {
+                directly(principal.kind == PrincipalKind::Service && **name == *principal.id)
+            }
+            Self::OtherAccount(_) => None,
+        };
+        named.or_else(|| self.names(principal.issuer.as_deref()?).map(|_| Naming::Role))
     }
 }
 
@@ -114,8 +133,10 @@ pub(super) fn naming(all: &[Who], principal: &Principal) -> Option<Naming> {
 /// none of them is named. Nor is a session left out with its role or its user: it has to be named itself.
 pub(super) fn leaves_out(all: &[Who], principal: &Principal) -> bool {
     match naming(all, principal) {
-        Some(Naming::Directly) => true,
-        Some(Naming::Account) => !all.iter().any(|who| matches!(who, Who::Arn(_) | Who::Canonical(_))),
+        Some(Naming::Directly | Naming::Everybody) => true,
+        Some(Naming::Account) => {
+            !all.iter().any(|who| matches!(who, Who::Arn(_) | Who::Bound { .. } | Who::Canonical(_)))
+        }
         Some(Naming::Role) | None => false,
     }
 }

@@ -1,8 +1,11 @@
 //! Policies and decisions: tables of cases, each with the place in Amazon's documentation that it stands for, and an evaluator that is slow
 //! and obvious, for any policies and requests.
 
+mod condition_keys;
 mod conditions;
 mod documents;
+mod invariants;
 mod logic;
 mod oracle;
+mod principals;
 mod scene;

@@ -8,6 +8,8 @@ pub type Actions = &'static [&'static str];
 
 /// Copies and uploads that begin are PUTs too.
 pub const PUT_OBJECT: &str = "s3:PutObject";
+/// Also needed by writes that compare the object's ETag.
+pub const GET_OBJECT: &str = "s3:GetObject";
 /// Lets somebody know which keys there are.
 pub const LIST_BUCKET: &str = "s3:ListBucket";
 /// The same, of versions.
@@ -140,11 +142,16 @@ fn of_configuration(operation: &str) -> Option<Actions> {
     })
 }
 
-/// Whether conditions may ask for what only the body of such a request says: it is decided when that was read.
+/// Whether conditions may ask for what only the body of such a request says, or the source of a copy: it is decided when that was read.
 pub fn is_decided_late(operation: &str) -> bool {
     matches!(
         operation,
-        "PostObject" | "DeleteObjects" | "PutObjectTagging" | "PutObjectRetention" | "PutObjectLegalHold"
+        "PostObject"
+            | "CopyObject"
+            | "DeleteObjects"
+            | "PutObjectTagging"
+            | "PutObjectRetention"
+            | "PutObjectLegalHold"
     )
 }
 
@@ -185,6 +192,19 @@ pub fn is_of_existing(action: &str) -> bool {
             | "PutObjectTagging"
             | "DeleteObjectTagging"
     )
+}
+
+/// Whether an operation is for an existing multipart upload.
+pub fn is_of_upload(operation: &str) -> bool {
+    matches!(
+        operation,
+        "UploadPart" | "UploadPartCopy" | "CompleteMultipartUpload" | "AbortMultipartUpload" | "ListParts"
+    )
+}
+
+/// Whether whoever initiated a multipart upload may do this to it without a grant.
+pub fn is_of_initiator(action: &str) -> bool {
+    matches!(action, "s3:AbortMultipartUpload" | "s3:ListMultipartUploadParts")
 }
 
 #[cfg(test)]

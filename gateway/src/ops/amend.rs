@@ -47,7 +47,7 @@ async fn missing<B: Backend>(
         Err(ReadError::Marker { is_named: true, .. }) => OpError::IsMarker,
         Err(error) => error.into(),
     };
-    reading::hidden(backend, wants, error)
+    reading::hidden(backend, wants, key, error)
 }
 
 async fn amend<B: Backend>(
@@ -72,7 +72,7 @@ async fn amend<B: Backend>(
         IndexCommand::ChangeAttributes { bucket: bucket.id, key, version, change, notice }
     };
     let done = backend.commit(wants, key, command).await;
-    match done.map_err(|error| reading::hidden(backend, wants, error))? {
+    match done.map_err(|error| reading::hidden(backend, wants, key, error))? {
         IndexDone::Version(id) => Ok(Some(id).filter(|_| has_versions.into_inner())),
         _ => Err(OpError::unexpected("ChangeAttributes")),
     }

@@ -10,6 +10,7 @@
 use super::checksum::Hashers;
 use super::conditions::{Conditions, Verdict};
 use super::encryption::{Encrypting, Sought, unlock};
+use super::facts;
 use super::reading::open;
 use super::requester::Wants;
 use super::{Backend, OpError};
@@ -48,6 +49,19 @@ pub struct Origin {
     pub conditions: Conditions,
     /// The key that the client sends for it (SSE-C).
     pub customer: Option<CustomerKey>,
+}
+
+impl Origin {
+    /// The tags that the source has now. Empty if it cannot be read: the copy itself reports why.
+    pub async fn tags<B: Backend>(&self, backend: &B) -> Vec<(String, String)> {
+        let source = open(backend, &self.wants, &self.key, self.version, Wanted::Head).await;
+        source.map(|source| source.attributes.tags).unwrap_or_default()
+    }
+}
+
+/// The request for a copy that takes these tags from its source. Conditions see them instead of the ignored `x-amz-tagging` header.
+pub fn with_source_tags(wants: &Wants, tags: &[(String, String)]) -> Wants {
+    wants.replacing(&["s3:requestobjecttag"], facts::of_tags(tags.iter().cloned()))
 }
 
 /// Where to, and which checksums are to be kept of it.

@@ -2,7 +2,7 @@
 
 use super::requester::Wants;
 use super::retention::bypassing;
-use super::{Backend, OpError, actions, facts, now_ms};
+use super::{Backend, OpError, actions, facts, now_ms, reading};
 use crate::transfer::OpenBucket;
 use futures::StreamExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -78,7 +78,8 @@ pub struct Deleted {
 /// Removes an object or a version; succeeds when there is none, unless the conditions want one.
 pub async fn one<B: Backend>(backend: &B, wants: &Wants, deletion: &Deletion) -> Result<Deleted, OpError> {
     let deleted_ms = now_ms();
-    let (wants, bypass_governance) = bypassing(backend, wants, deletion.bypass_governance);
+    let wants = reading::conditional(backend, wants, &deletion.key, &deletion.conditions.object).await?;
+    let (wants, bypass_governance) = bypassing(backend, &wants, deletion.bypass_governance);
     let deletion = Deletion { bypass_governance, ..deletion.clone() };
     // Of the bucket by which the command was authorised last.
     let has_versions = AtomicBool::new(false);
@@ -107,7 +108,9 @@ pub async fn many<B: Backend>(
             VersionRef::Id(id) => id.to_string(),
         });
         let wants = wants.asking(actions, Some(deletion.key.as_str()));
-        let wants = wants.knowing(facts::of_version(version.as_deref()));
+        let known =
+            [facts::of_version(version.as_deref()), facts::of_precondition(&deletion.conditions.object)];
+        let wants = wants.replacing(&["s3:if-match"], known.concat());
         let backend = backend.clone();
         async move { one(&backend, &wants, &deletion).await }
     });

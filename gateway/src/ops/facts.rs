@@ -72,6 +72,14 @@ pub fn of_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<Fact> {
     tags.flat_map(fact).collect()
 }
 
+/// Those of tags that a request puts on a bucket.
+pub fn of_resource_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<Fact> {
+    let fact = |(name, value): (String, String)| {
+        [(format!("aws:RequestTag/{name}"), value), ("aws:TagKeys".to_owned(), name)]
+    };
+    tags.flat_map(fact).collect()
+}
+
 /// That of a version that is named by its id.
 pub fn of_version(id: Option<&str>) -> Vec<Fact> {
     id.map(|id| ("s3:VersionId".to_owned(), id.to_owned())).into_iter().collect()

@@ -22,6 +22,7 @@ pub mod key_uses;
 pub mod lifecycle;
 pub mod listing;
 pub mod pace;
+pub mod policy_check;
 pub mod reading;
 pub mod refusal;
 pub mod requester;

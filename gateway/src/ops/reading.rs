@@ -3,7 +3,7 @@
 //! Conditions are judged before the range, as RFC 9110 (section 13.2.2) has it: what was not modified is told so, whatever
 //! range is asked for.
 
-use super::actions::{LIST_BUCKET, LIST_VERSIONS};
+use super::actions::{GET_OBJECT, LIST_BUCKET, LIST_VERSIONS};
 use super::conditions::{Conditions, IfRange, Verdict};
 use super::encryption::{Sought, unlock};
 use super::requester::{Visitor, Wants};
@@ -13,7 +13,7 @@ use crate::transfer::{AccessError, Authorise as _, OpenBucket, ReadError, Readin
 use std::borrow::Cow;
 use std::sync::Arc;
 use tenfour_metadata::api::index::PartPage;
-use tenfour_metadata::api::{IndexAnswer, IndexQuery};
+use tenfour_metadata::api::{Config, IndexAnswer, IndexQuery, Precondition};
 use tenfour_types::{Attributes, CommandId, Manifest, ObjectKey, VersionId, VersionRef};
 
 /// What is asked for, and on which conditions.
@@ -52,6 +52,11 @@ pub struct Known {
 }
 
 impl Known {
+    /// Without the attributes that the requester may not see.
+    pub fn visible_to(self, wants: &Wants, config: &Config) -> Self {
+        Self { attributes: wants.visible(config, &self.attributes).into_owned(), ..self }
+    }
+
     /// What an object that was opened is known to be.
     pub fn of<B>(Reading { manifest, attributes, version_id, .. }: Reading<B>) -> Self {
         Self { manifest, attributes, version_id }
@@ -94,11 +99,13 @@ impl Asked {
             _ => Sought::Bytes,
         };
         let customer = self.key.as_ref();
+        let not_modified =
+            |reading| Opened::NotModified(Known::of(reading).visible_to(wants, &backend.config()));
         match open(backend, wants, key, self.version, ask.0).await {
             Ok(mut reading) => {
                 unlock(backend, wants, &mut reading, customer, sought).await?;
                 if self.is_known(&reading.manifest)? {
-                    return Ok(Opened::NotModified(Known::of(reading)));
+                    return Ok(not_modified(reading));
                 }
                 if self.has_range(&reading.manifest) {
                     return Ok(Opened::Reading(self.wanted, reading));
@@ -108,7 +115,7 @@ impl Asked {
                 let mut known = open(backend, wants, key, self.version, Wanted::Head).await?;
                 unlock(backend, wants, &mut known, customer, Sought::Description).await?;
                 if self.is_known(&known.manifest)? {
-                    return Ok(Opened::NotModified(Known::of(known)));
+                    return Ok(not_modified(known));
                 }
                 if self.has_range(&known.manifest) {
                     return Err(error.into());
@@ -119,7 +126,7 @@ impl Asked {
         let mut reading = open(backend, wants, key, self.version, ask.1).await?;
         unlock(backend, wants, &mut reading, customer, sought).await?;
         if self.is_known(&reading.manifest)? {
-            return Ok(Opened::NotModified(Known::of(reading)));
+            return Ok(not_modified(reading));
         }
         Ok(Opened::Reading(Wanted::All, reading))
     }
@@ -153,7 +160,8 @@ pub async fn open<B: Backend>(
         wants = Cow::Owned(looked_at(backend, &wants, key, version).await?.into_owned());
         opened = backend.get(&*wants, key, version, wanted).await;
     }
-    let reading = opened.map_err(|error| if hides(backend, &wants, &error) { denied() } else { error })?;
+    let reading =
+        opened.map_err(|error| if hides(backend, &wants, key, &error) { denied() } else { error })?;
     // It may have become another one since it was looked at.
     if wants.mistook(&reading.attributes) {
         wants.seeing(Some(reading.attributes.clone())).check(&backend.config())?;
@@ -181,6 +189,21 @@ pub async fn admitted<B: Backend>(
     decided.map(|_| wants)
 }
 
+/// Adds the permission that a conditional write or delete needs: comparing an ETag reveals it, so it takes `s3:GetObject`.
+pub async fn conditional<B: Backend>(
+    backend: &B,
+    wants: &Wants,
+    key: &ObjectKey,
+    precondition: &Precondition,
+) -> Result<Wants, OpError> {
+    if !matches!(precondition, Precondition::Match(_)) {
+        return Ok(wants.clone());
+    }
+    let read = admitted(backend, wants.asking(&[GET_OBJECT], Some(key.as_str())), Some(key), None).await?;
+    // The commit is authorized again, and cannot look the object up if a newer policy depends on its tags.
+    Ok(wants.requiring(read.seeing(read.seen().cloned())))
+}
+
 fn denied() -> ReadError {
     AccessError::Denied.into()
 }
@@ -204,23 +227,28 @@ pub(super) async fn looked_at<'a, B: Backend>(
 }
 
 /// Whether it would tell somebody that a key or a version is missing who may not know which there are.
-fn hides<B: Backend>(backend: &B, wants: &Wants, error: &ReadError) -> bool {
+fn hides<B: Backend>(backend: &B, wants: &Wants, key: &ObjectKey, error: &ReadError) -> bool {
     let action = match error {
         ReadError::NoSuchKey | ReadError::Marker { is_named: false, .. } => LIST_BUCKET,
         ReadError::NoSuchVersion | ReadError::Marker { is_named: true, .. } => LIST_VERSIONS,
         _ => return false,
     };
-    wants.asking(&[action], None).check(&backend.config()).is_err()
+    // Either listing would reveal it: that of the key as a prefix, or that of the whole bucket.
+    let listing =
+        wants.asking(&[action], None).replacing(&["s3:prefix", "s3:delimiter", "s3:max-keys"], Vec::new());
+    let by_prefix = listing.knowing(vec![("s3:prefix".to_owned(), key.as_str().to_owned())]);
+    let config = backend.config();
+    !by_prefix.is_allowed(&config) && listing.check(&config).is_err()
 }
 
 /// The same of an operation that changes an object.
-pub(super) fn hidden<B: Backend>(backend: &B, wants: &Wants, error: OpError) -> OpError {
+pub(super) fn hidden<B: Backend>(backend: &B, wants: &Wants, key: &ObjectKey, error: OpError) -> OpError {
     let as_read = match &error {
         OpError::NoSuchKey | OpError::IsMarker => ReadError::NoSuchKey,
         OpError::Read(ReadError::NoSuchVersion) => ReadError::NoSuchVersion,
         _ => return error,
     };
-    if hides(backend, wants, &as_read) { denied().into() } else { error }
+    if hides(backend, wants, key, &as_read) { denied().into() } else { error }
 }
 
 /// The parts of a version that was opened before, after a number, as long as it is known.

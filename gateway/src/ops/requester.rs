@@ -5,12 +5,17 @@
 //! was signed with, so that a request signed with a secret that was replaced is refused as soon as the newer version is seen.
 
 mod laws;
+mod log_delivery;
+mod stored_policy;
 mod wants;
 
-pub use laws::{POLICY, PUBLIC_ACCESS, PublicAccess};
+pub use laws::{PUBLIC_ACCESS, PublicAccess};
+pub use log_delivery::LogDelivery;
+pub use stored_policy::{POLICY, StoredPolicy};
 pub use wants::{Visitor, Wants};
 
 use super::dates::iso_date;
+use super::facts::Fact;
 use super::now_ms;
 use crate::sessions;
 use crate::transfer::AccessError;
@@ -37,8 +42,8 @@ pub struct Requester {
     secret_key: Arc<str>,
     arrival: Option<Arrival>,
     session: Option<Arc<Session>>,
-    /// Whether its connection is encrypted, where all its requests come over one.
-    is_secure: Option<bool>,
+    /// Condition keys for everything that it requests. They override those of the request's head.
+    facts: Vec<Arc<[Fact]>>,
 }
 
 /// How a request came, and what became of it.
@@ -48,6 +53,10 @@ pub struct Arrival {
     pub address: Option<IpAddr>,
     /// Whether the client spoke TLS.
     pub is_tls: bool,
+    /// The TLS version of the connection to this gateway, such as `1.3`.
+    pub tls_version: Option<&'static str>,
+    /// The region of this gateway.
+    pub region: Option<Arc<str>>,
     /// The id that it was given.
     pub id: Arc<str>,
     circumstances: Arc<OnceLock<Box<dyn Circumstances>>>,
@@ -71,12 +80,27 @@ impl Arrival {
     /// A request from there, of this id.
     pub fn new(address: Option<IpAddr>, id: &str) -> Self {
         let id = id.into();
-        Self { address, is_tls: false, id, circumstances: Arc::default(), verdict: Arc::default() }
+        Self {
+            address,
+            is_tls: false,
+            tls_version: None,
+            region: None,
+            id,
+            circumstances: Arc::default(),
+            verdict: Arc::default(),
+        }
     }
 
     /// The same, of a client that spoke TLS or did not.
     pub fn by_tls(self, is_tls: bool) -> Self {
         Self { is_tls, ..self }
+    }
+
+    /// Adds the gateway's region and the connection's TLS version, such as `TLSv1.3`.
+    pub fn at(self, region: &str, tls_version: Option<&'static str>) -> Self {
+        let tls_version =
+            tls_version.and_then(|version| version.strip_prefix("TLSv")).filter(|_| self.is_tls);
+        Self { region: Some(region.into()), tls_version, ..self }
     }
 
     /// Notes what the request says of itself, once.
@@ -156,7 +180,7 @@ impl Requester {
             secret_key: secret_key.into(),
             arrival: None,
             session: None,
-            is_secure: None,
+            facts: Vec::new(),
         }
     }
 
@@ -181,9 +205,10 @@ impl Requester {
         self
     }
 
-    /// The same, of all requests over a connection that is encrypted, or is not.
-    pub fn over(self, is_secure: bool) -> Self {
-        Self { is_secure: Some(is_secure), ..self }
+    /// Adds condition keys that come from the connection or the body.
+    pub fn knowing(mut self, facts: Vec<Fact>) -> Self {
+        self.facts.push(facts.into());
+        self
     }
 
     /// The same, when it signed with temporary credentials whose token was verified.
@@ -295,7 +320,7 @@ impl Requester {
 
     /// What conditions may ask about it, whatever it wants. What they ask about who asks is the decision's own.
     fn context(&self, config: &Config, identity: &Identity) -> Context {
-        let mut context = Context::default();
+        let mut context = base_context();
         if let Some(session) = &self.session {
             session.context.iter().for_each(|(key, value)| context.add(key, value.clone()));
         }
@@ -306,23 +331,37 @@ impl Requester {
                 context.add(&key, &**value);
             }
         }
-        let now_ms = now_ms();
-        context.add("aws:CurrentTime", iso_date(now_ms));
-        context.add("aws:EpochTime", (now_ms / 1000).to_string());
-        context.add("s3:ResourceAccount", ACCOUNT);
-        if let Some(is_secure) = self.is_secure {
-            context.add("aws:SecureTransport", is_secure.to_string());
-        }
         if let Some(arrival) = &self.arrival {
             if let Some(address) = arrival.address {
                 context.add("aws:SourceIp", address.to_canonical().to_string());
+            }
+            if let Some(version) = arrival.tls_version {
+                context.add("s3:TlsVersion", version);
+            }
+            if let Some(region) = &arrival.region {
+                context.add("aws:RequestedRegion", &**region);
             }
             if let Some(circumstances) = arrival.circumstances.get() {
                 circumstances.tell(&mut context);
             }
         }
+        self.facts.iter().for_each(|facts| overwrite(&mut context, facts));
         context
     }
+}
+
+/// The condition keys that every S3 request has.
+fn base_context() -> Context {
+    let (mut context, now_ms) = (Context::default(), now_ms());
+    context.add("aws:CurrentTime", iso_date(now_ms));
+    context.add("aws:EpochTime", (now_ms / 1000).to_string());
+    context.add("s3:ResourceAccount", ACCOUNT);
+    context
+}
+
+fn overwrite(context: &mut Context, facts: &[Fact]) {
+    facts.iter().for_each(|(key, _)| context.remove(key));
+    facts.iter().for_each(|(key, value)| context.add(key, &**value));
 }
 
 /// The rules that come with who asks.

@@ -1,11 +1,10 @@
 //! Multipart uploads: begin, list, complete, abort. Parts themselves are stored by the PUT pipeline.
 
-use super::actions::PUT_OBJECT;
 use super::checksum::{multipart_etag, name, of_parts};
 use super::encryption::asked::KEY_ID;
 use super::encryption::{Encrypting, told};
 use super::requester::{Visitor, Wants};
-use super::{Backend, IndexGroup, OpError, attributes, facts, now_ms};
+use super::{Backend, IndexGroup, OpError, attributes, facts, now_ms, reading};
 use crate::transfer::{Authorise, OpenBucket, WriteError};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -14,6 +13,7 @@ use tenfour_metadata::api::index::{EventKind, IndexDone};
 use tenfour_metadata::api::{
     IndexAnswer, IndexCommand, IndexQuery, Part, PartView, Precondition, UploadView,
 };
+use tenfour_types::level::VERSIONS;
 use tenfour_types::limits::{OBJECT_BYTES_MAX, PART_BYTES_MIN, PARTS_MAX};
 use tenfour_types::{
     Body, Checksum, ChecksumKind, CommandId, ETag, Encryption, Headers, LeaseId, Manifest, ObjectKey,
@@ -38,11 +38,14 @@ pub async fn create<B: Backend>(
     attributes::admit(&headers, backend.level()).map_err(|error| OpError::NotYet(error.to_string()))?;
     let sent = Mutex::new(None);
     let created_ms = now_ms();
+    // Recorded in buckets without ACLs too, where it is dropped on completion.
+    let initiator = wants.writer(&backend.config()).filter(|_| backend.level() >= VERSIONS);
     let command = |bucket: &OpenBucket, id: CommandId| {
         *sent.lock() = Some(id);
         let mut headers = headers.clone();
         // The object belongs to who begins it, whoever completes it.
-        attributes::put_owner(&mut headers, bucket.writer.as_deref());
+        let guest = initiator.as_deref().filter(|initiator| *initiator != bucket.owner);
+        attributes::put_owner(&mut headers, bucket.writer.as_deref().or(guest));
         IndexCommand::CreateUpload { bucket: bucket.id, key: key.clone(), headers, checksum, created_ms }
     };
     let who = encrypting.watch(wants);
@@ -69,9 +72,9 @@ pub async fn parts<B: Backend>(
     }
 }
 
-/// The same request for an upload, knowing how that is encrypted: who begins it says so, and policies that want it ask about its parts too.
+/// The same request for an upload, knowing who initiated it and how it is encrypted: who begins it says so, and policies that want it ask about its parts too.
 pub async fn knowing<B: Backend>(backend: &B, wants: Wants, key: &str, upload: &str) -> Wants {
-    if wants.may(&backend.config(), PUT_OBJECT) {
+    if wants.is_allowed(&backend.config()) {
         return wants;
     }
     let (Ok(key), Ok(upload)) = (ObjectKey::new(key), upload.parse()) else { return wants };
@@ -82,7 +85,12 @@ pub async fn knowing<B: Backend>(backend: &B, wants: Wants, key: &str, upload: &
         Some(named) if name == KEY_ID => Some(named),
         _ => told.iter().find(|(known, _)| *known == name).map(|(_, value)| value.as_str()),
     };
-    wants.knowing(facts::of_headers(header))
+    wants.knowing(facts::of_headers(header)).initiated_by(initiator(&headers))
+}
+
+/// The canonical id of whoever initiated an upload with these headers. `None` stands for the bucket's owner.
+pub fn initiator(headers: &Headers) -> Option<String> {
+    attributes::split(headers.clone()).1.owner().map(str::to_owned)
 }
 
 /// The kind of checksum that a part must have, so that the whole can have one.
@@ -161,6 +169,7 @@ pub async fn complete<B: Backend>(
     completion: &Completion,
 ) -> Result<Completed, OpError> {
     in_order(&completion.parts)?;
+    let wants = reading::conditional(backend, wants, key, &completion.precondition).await?;
     let wants = &wants.storing(EventKind::Complete);
     let manifest = match all_parts(backend, wants, key, upload).await {
         Ok((view, stored)) => assemble(&view, &stored, completion)?,

@@ -142,7 +142,8 @@ impl<B: Backend> Logins<B> {
             None => None,
         };
         let access_key = if session.is_some() { access_key } else { &login.access_key };
-        let requester = Requester::new(access_key, secret).within(session.as_ref());
+        let region = vec![("aws:RequestedRegion".to_owned(), self.region.clone())];
+        let requester = Requester::new(access_key, secret).within(session.as_ref()).knowing(region);
         let client = Client { requester, session };
         client.may_stay(config).map_err(|_| unknown())?;
         Ok((client, secrets))

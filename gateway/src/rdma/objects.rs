@@ -165,7 +165,7 @@ impl<B: Backend> Context<B> {
             }
             Opened::Reading(wanted, reading) => {
                 let (parts, range) = (part_count(wanted, reading.parts), reading.range);
-                let known = Known::of(reading);
+                let known = Known::of(reading).visible_to(wants, &self.shared.backend.config());
                 let size = known.manifest.size;
                 let range = match wanted {
                     Wanted::Part(_) => range,
@@ -235,7 +235,8 @@ impl<B: Backend> Context<B> {
             }
         }
         let (digest, last) = writer.finish();
-        let known = Known { manifest, attributes, version_id };
+        let known =
+            Known { manifest, attributes, version_id }.visible_to(wants, &self.shared.backend.config());
         Ok((Answer::Read { object: info(&known, part_count(wanted, parts)), range, digest }, last))
     }
 
@@ -256,7 +257,9 @@ impl<B: Backend> Context<B> {
         retention::admit(&self.shared.backend, wants, &headers).await?;
         let encrypting = Encrypting::new(&self.shared.backend, wants, asked_encryption).await?;
         encrypting.mark(&mut headers);
-        let to = Destination::Object { key: object_key(key)?, headers, precondition };
+        let key = object_key(key)?;
+        let wants = &reading::conditional(&self.shared.backend, wants, &key, &precondition).await?;
+        let to = Destination::Object { key, headers, precondition };
         if let Versions::Id(_) = versions {
             let text = "A PUT makes a version of its own: it cannot name one.";
             return Err(Refusal::new("InvalidArgument", text));
@@ -303,7 +306,8 @@ impl<B: Backend> Context<B> {
         versions: Versions<'_>,
     ) -> Result<Answer, Refusal> {
         let conditions = metadata::Conditions { object: precondition(given), ..Default::default() };
-        let wants = &asking(wants, "DeleteObject", Some(key), versions, &Headers::default());
+        let wants = asking(wants, "DeleteObject", Some(key), versions, &Headers::default());
+        let wants = &wants.knowing(facts::of_precondition(&conditions.object));
         let version = version_of(versions)?;
         let deletion = Deletion { version, conditions, ..Deletion::of(object_key(key)?) };
         let Deleted { version_id, is_marker } = delete::one(&self.shared.backend, wants, &deletion).await?;

@@ -14,6 +14,7 @@ use crate::ops::Backend;
 use crate::ops::refusal::{Refusal, Retry, slow_down};
 use parking_lot::Mutex;
 use std::collections::hash_map::Entry;
+use std::net::{IpAddr, Ipv4Addr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata::api::Config;
@@ -59,6 +60,22 @@ pub(super) struct Session<B> {
     is_stopping: bool,
 }
 
+/// The condition keys of all requests on a connection.
+fn condition_keys(connection: &Connection) -> Vec<(String, String)> {
+    let address = if connection.provider() == Provider::Shm {
+        Some(IpAddr::from(Ipv4Addr::LOCALHOST))
+    } else {
+        let socket = connection.lifeline().try_clone_to_owned().map(TcpStream::from);
+        socket.and_then(|socket| socket.peer_addr()).ok().map(|peer| peer.ip().to_canonical())
+    };
+    // A value that is no address fails closed: an `Allow` on it does not apply, and a `Deny` does.
+    let address = address.map_or_else(|| "unknown".to_owned(), |address| address.to_string());
+    vec![
+        ("aws:SecureTransport".to_owned(), connection.is_encrypted().to_string()),
+        ("aws:SourceIp".to_owned(), address),
+    ]
+}
+
 impl<B: Backend> Session<B> {
     /// Welcomes a client; `None` when it is gone already, or its user has too many connections.
     pub(super) async fn begin(
@@ -85,7 +102,7 @@ impl<B: Backend> Session<B> {
         outgoing.send(&ToClient::Welcome(welcome)).await.ok()?;
         let context = Context {
             shared,
-            requester: client.requester.clone().over(connection.is_encrypted()),
+            requester: client.requester.clone().knowing(condition_keys(&connection)),
             outgoing,
             lender,
             part_lists: Semaphore::new(super::uploads::PART_LISTS_MAX),

@@ -163,7 +163,8 @@ impl<B: Backend> Context<B> {
         key: &str,
         upload: &str,
     ) -> Result<Answer, Refusal> {
-        let wants = &asking(wants, "AbortMultipartUpload", Some(key), Versions::None, &Headers::default());
+        let wants = asking(wants, "AbortMultipartUpload", Some(key), Versions::None, &Headers::default());
+        let wants = &upload::knowing(&self.shared.backend, wants, key, upload).await;
         upload::abort(&self.shared.backend, wants, &object_key(key)?, upload_id(upload)?).await?;
         Ok(Answer::Aborted)
     }

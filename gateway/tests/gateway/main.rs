@@ -18,6 +18,7 @@ mod http_front;
 mod http_hosts;
 mod http_iam;
 mod http_lenient;
+mod http_policies;
 mod http_proxies;
 mod http_quotas;
 mod http_readiness;

@@ -1,7 +1,8 @@
 //! `tenfour admin`: users, buckets, quotas, nodes, gateways, metadata replicas, backups of the metadata, and the check of every shard.
 
 mod buckets;
-pub mod collect;
+pub mod check_policies;
+mod collect;
 mod defaults;
 mod encrypt;
 pub mod explain;
@@ -62,6 +63,8 @@ pub enum AdminCommand {
     Defaults(DefaultsArguments),
     /// Whether a user may do something, and which statement says so; exit status 1 when not.
     Explain(ExplainArguments),
+    /// List the statements of stored policies that can never apply; exit status 1 if there are any.
+    CheckPolicies(check_policies::CheckPoliciesArguments),
     /// Encrypt the objects of a bucket that were stored in plain text, while clients go on.
     ///
     /// Each object is copied onto itself, as by any client of S3: its date (Last-Modified) becomes that of the copy, and its metadata, tags, owner and
@@ -161,6 +164,7 @@ pub async fn run(command: AdminCommand) -> Result<()> {
         AdminCommand::Bucket(command) => buckets::run(command).await,
         AdminCommand::Defaults(arguments) => defaults::run(arguments).await,
         AdminCommand::Explain(arguments) => explain::run(arguments).await,
+        AdminCommand::CheckPolicies(arguments) => check_policies::run(arguments).await,
         AdminCommand::Encrypt(arguments) => encrypt::run(arguments).await,
         AdminCommand::Quota(command) => quotas::run(command).await,
         AdminCommand::Usage(arguments) => quotas::show_usage(arguments).await,

@@ -1,8 +1,9 @@
 //! Stores what was gathered: by the pipelines that store everything, in the name of the bucket's owner.
 
-use super::{BucketLogs, LogKeys, Series, Waiting};
+use super::{BucketLogs, LogKeys, LogTarget, Series, Waiting};
 use crate::ops::dates::date;
 use crate::ops::encryption::Encrypting;
+use crate::ops::requester::LogDelivery;
 use crate::ops::{Backend, OpError, now_ms};
 use crate::transfer::{
     AccessError, Authorise, Destination, Digested, Source, SourceError, Summary, WriteError,
@@ -74,19 +75,25 @@ impl BucketLogs {
     }
 }
 
-impl Series {
-    /// `None` when the prefix leaves no room for more.
-    fn key(&self, region: &str, now_ms: u64) -> Option<ObjectKey> {
-        const DAY_MS: u64 = 86_400_000;
-        let at = date(self.day.map_or(now_ms, |day| day * DAY_MS));
+impl LogTarget {
+    /// A new key for logs of `source`. `None` if the prefix is too long.
+    pub fn key(&self, source: &BucketName, region: &str, at_ms: u64) -> Option<ObjectKey> {
+        let at = date(at_ms);
         let (time, unique) = (at.format(TIME).ok()?, rand::random::<u64>());
-        let folders = match self.target.keys {
+        let folders = match self.keys {
             LogKeys::Unsaid | LogKeys::Simple => String::new(),
             LogKeys::ByEventTime | LogKeys::ByDeliveryTime => {
-                format!("{ACCOUNT}/{region}/{}/{}/", self.source, at.format(FOLDERS).ok()?)
+                format!("{ACCOUNT}/{region}/{source}/{}/", at.format(FOLDERS).ok()?)
             }
         };
-        ObjectKey::new(&format!("{}{folders}{time}-{unique:016X}", self.target.prefix)).ok()
+        ObjectKey::new(&format!("{}{folders}{time}-{unique:016X}", self.prefix)).ok()
+    }
+}
+
+impl Series {
+    fn key(&self, region: &str, now_ms: u64) -> Option<ObjectKey> {
+        const DAY_MS: u64 = 86_400_000;
+        self.target.key(&self.source, region, self.day.map_or(now_ms, |day| day * DAY_MS))
     }
 
     async fn store<B: Backend>(&self, backend: &B, key: ObjectKey, text: &str) -> Result<(), WriteError> {
@@ -97,24 +104,31 @@ impl Series {
             error => WriteError::Metadata(error.to_string()),
         })?;
         encrypting.mark(&mut headers);
+        let who = Deliverer { series: self, target, key: key.clone() };
         let to = Destination::Object { key, headers, precondition: Precondition::None };
-        let who = Deliverer { owner: &self.owner, target };
         let mut text = Text { rest: text.as_bytes(), size: text.len() as u64 };
         encrypting.store(backend, &who, to, &mut text).await.map(drop)
     }
 }
 
-/// May store logs where the owner of the bucket that they are of has a bucket, and nothing else.
+/// May store logs where the owner of the bucket that they are of has a bucket, unless its policy denies that.
 struct Deliverer<'a> {
-    owner: &'a str,
+    series: &'a Series,
     target: BucketName,
+    key: ObjectKey,
 }
 
 impl Authorise for Deliverer<'_> {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         let target = config.buckets.get(&self.target);
         let target = target.ok_or(AccessError::NoSuchBucket)?;
-        if target.owner == self.owner { Ok(target.clone()) } else { Err(AccessError::Denied) }
+        let is_denied =
+            LogDelivery::of(config, &self.series.source, target, &self.key) == LogDelivery::Denied;
+        if target.owner == self.series.owner && !is_denied {
+            Ok(target.clone())
+        } else {
+            Err(AccessError::Denied)
+        }
     }
 
     fn bucket_name(&self) -> Option<&BucketName> {
@@ -146,7 +160,6 @@ impl Source for Text<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::LogTarget;
     use super::*;
 
     #[test]

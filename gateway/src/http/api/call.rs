@@ -115,6 +115,9 @@ pub(super) fn context(parts: &Parts, arrival: &Arrival) -> Context {
     if let Some(address) = arrival.address {
         context.add("aws:SourceIp", address.to_canonical().to_string());
     }
+    if let Some(region) = &arrival.region {
+        context.add("aws:RequestedRegion", &**region);
+    }
     context.add("aws:SecureTransport", arrival.is_tls.to_string());
     context.add("aws:CurrentTime", iso_date(now_ms));
     context.add("aws:EpochTime", (now_ms / 1000).to_string());

@@ -3,6 +3,7 @@
 use super::answer::ApiError;
 use super::call::Call;
 use crate::ops::requester::Verdict;
+use std::collections::BTreeMap;
 use tenfour_access::{Context, Decision, Directory, Identity, Principal, Request, Rules, decide};
 
 /// Names the tags that a session hands on to those that it begins. Of a call it says which ones the new session is to hand on.
@@ -23,6 +24,14 @@ pub fn context(call: &Call, directory: &Directory, principal: &Principal) -> Con
         }
     }
     context
+}
+
+/// Adds the tags of the user, role, policy or identity provider that a call is about.
+pub fn add_resource_tags(context: &mut Context, tags: &BTreeMap<String, String>) {
+    for (name, value) in tags {
+        context.add(&format!("aws:ResourceTag/{name}"), value.clone());
+        context.add(&format!("iam:ResourceTag/{name}"), value.clone());
+    }
 }
 
 /// What the policies of who calls say by themselves: root may, and everybody else needs one.

@@ -3,6 +3,7 @@
 pub mod told;
 
 use super::form::FormTags;
+use super::form_signature::VerifiedV2;
 use super::headers::{joined, refuse_unsupported};
 use super::subresource::no_subresource;
 use super::{host, normalize, session};
@@ -89,14 +90,16 @@ impl<B: Backend> S3Access for AccessCheck<B> {
         let wants = match actions::of(operation, version.is_some()) {
             Some(actions) if *actions == [actions::PUT_OBJECT] => {
                 let wants = wants.asking(&[actions, &actions::of_headers(header)].concat(), key);
-                let wants = wants.knowing(facts::of_creation(operation));
-                match (key, parameter("uploadId")) {
-                    (Some(key), Some(id)) => upload::knowing(&self.backend, wants, key, &id).await,
-                    _ => wants,
-                }
+                wants.knowing(facts::of_creation(operation))
             }
             Some(actions) => wants.asking(actions, key),
             None => wants,
+        };
+        let wants = match (key, parameter("uploadId")) {
+            (Some(key), Some(id)) if actions::is_of_upload(operation) => {
+                upload::knowing(&self.backend, wants, key, &id).await
+            }
+            _ => wants,
         };
         let key = key.and_then(|key| ObjectKey::new(key).ok());
         let version = version.and_then(|version| version.parse().ok());
@@ -121,7 +124,12 @@ fn requester<B: Backend>(context: &mut S3AccessContext<'_>, backend: &B) -> S3Re
         let session = session::open(token, &requester.access_key, backend).map_err(s3)?;
         extensions.insert(session);
     }
-    let requester = requester.by(extensions.get()).within(extensions.get::<Arc<Session>>());
+    let mut requester = requester.by(extensions.get()).within(extensions.get::<Arc<Session>>());
+    if is_form && !requester.is_anonymous() {
+        let date = extensions.get::<FormTags>().and_then(|form| form.date.as_deref());
+        requester =
+            requester.knowing(told::of_form_signature(extensions.get::<VerifiedV2>().is_some(), date));
+    }
     extensions.insert(requester.clone());
     Ok(requester)
 }

@@ -41,6 +41,8 @@ pub struct FormTags {
     pub acl: Option<String>,
     /// `x-amz-security-token`.
     pub security_token: Option<String>,
+    /// `x-amz-date`.
+    pub date: Option<String>,
 }
 
 /// The form in a body, for the library, and what is read beside it.
@@ -56,6 +58,7 @@ pub async fn readable(body: Body) -> Result<(Body, Unread), Refusal> {
         tagging: form.only("tagging")?,
         acl: form.only("acl")?,
         security_token: form.only("x-amz-security-token")?,
+        date: form.only("x-amz-date")?,
     };
     let signature = SignatureV2::of(&form.fields)?;
     let pieces = [form.head().into(), bytes.slice(begin.len() - form.file.len()..)];

@@ -181,6 +181,7 @@ impl<B: Backend> Handler<B> {
         let (mut parts, body) = request.into_parts();
         let client = self.proxies.client(peer.address.ip(), peer.tls.is_some(), &parts.headers);
         let arrival = Arrival::new(client.address, &id).by_tls(client.is_tls);
+        let arrival = arrival.at(&self.rules.region, peer.tls.as_ref().map(|(version, _)| *version));
         let context = (&*self.backend.config(), self.rules.domain.as_deref());
         if let Some(console) = &self.console
             && let Some(page) = console.page(&parts, client.is_tls).await

@@ -3,13 +3,15 @@
 use super::operations::{Operations, header, owner, requester, wants};
 use super::ownership::named_ownership;
 use super::settings::parsed;
-use super::tagging::{TAGGING, bucket_tags};
+use super::tagging::{TAGGING, bucket_tags, tags};
 use super::translate::timestamp;
 use crate::http::errors::{self, Refusal, s3};
 use crate::http::request::auth::bucket_name;
 use crate::http::request::headers::{asked_acl, refuse_unsupported};
 use crate::http::request::host::leaves_host;
 use crate::http::request::normalize::document::BucketTags;
+use crate::ops::attributes::BUCKET_TAGS_MAX;
+use crate::ops::facts::{self, Fact};
 use crate::ops::requester::Wants;
 use crate::ops::{Backend, OpError, acls, buckets};
 use s3s::dto::{
@@ -37,6 +39,20 @@ fn begins_with(request: &S3Request<CreateBucketInput>) -> Result<BucketSettings,
         settings.documents.extend(tags.map(|tags| (TAGGING.to_owned(), tags)));
     }
     Ok(settings)
+}
+
+/// The condition keys in the body of a `CreateBucket` request.
+fn condition_keys(request: &S3Request<CreateBucketInput>) -> Result<Vec<Fact>, Refusal> {
+    let mut keys = match request.extensions.get() {
+        Some(BucketTags(document)) => {
+            facts::of_resource_tags(tags(parsed(document)?, BUCKET_TAGS_MAX)?.into_iter())
+        }
+        None => Vec::new(),
+    };
+    let configuration = request.input.create_bucket_configuration.as_ref();
+    let location = configuration.and_then(|configuration| configuration.location_constraint.as_ref());
+    keys.extend(location.map(|location| ("s3:LocationConstraint".to_owned(), location.as_str().to_owned())));
+    Ok(keys)
 }
 
 impl<B: Backend> Operations<B> {
@@ -91,7 +107,11 @@ impl<B: Backend> Operations<B> {
         let location = Some(format!("/{name}"));
         let mut settings = begins_with(&request).map_err(s3)?;
         let is_plain = settings.object_lock.is_none();
-        let who = requester(&request)?;
+        let who = requester(&request)?.knowing(condition_keys(&request).map_err(s3)?);
+        if settings.documents.contains_key(TAGGING) {
+            let config = self.backend.refresh_config().await.map_err(s3)?;
+            who.may(&config, "s3:TagResource", &format!("arn:aws:s3:::{name}")).map_err(s3)?;
+        }
         let asked = asked_acl(&request.headers).map_err(s3)?;
         let ownership = named_ownership(header(&request, "x-amz-object-ownership")).map_err(s3)?;
         let begun = acls::begin(&self.backend, (&who, &name), ownership, &asked, &mut settings).await;
@@ -102,7 +122,7 @@ impl<B: Backend> Operations<B> {
             Err(OpError::Cluster(ClusterRefusal::BucketOwnedByYou))
                 if is_plain && &*self.region == FIRST_REGION =>
             {
-                let wants = wants(&request, name.as_str())?.asking(&["s3:CreateBucket"], None);
+                let wants = who.wants(name.clone(), None).asking(&["s3:CreateBucket"], None);
                 self.stays(&wants).await?;
             }
             Err(error) => return Err(s3(error)),

@@ -5,13 +5,16 @@ use super::settings::malformed;
 use crate::audit::buckets::{DOCUMENT, LogKeys, LogTarget};
 use crate::http::errors::{Refusal, custom, not_implemented, s3};
 use crate::http::request::auth::bucket_name;
-use crate::ops::{Backend, buckets};
+use crate::ops::actions::PUT_OBJECT;
+use crate::ops::requester::{LogDelivery, Wants};
+use crate::ops::{Backend, OpError, buckets, facts, now_ms};
 use crate::transfer::Authorise as _;
 use s3s::dto::{
     GetBucketLoggingInput, GetBucketLoggingOutput, LoggingEnabled, PartitionDateSource, PartitionedPrefix,
     PutBucketLoggingInput, PutBucketLoggingOutput, SimplePrefix, TargetObjectKeyFormat,
 };
 use s3s::{S3Request, S3Response, S3Result};
+use tenfour_metadata::api::Config;
 use tenfour_metadata::api::cluster::BucketChange;
 
 /// There has to be room for the time behind it.
@@ -39,18 +42,8 @@ impl<B: Backend> Operations<B> {
             Some(given) => {
                 let target = read(given).map_err(s3)?;
                 let config = self.backend.refresh_config().await.map_err(s3)?;
-                let source = wants.check(&config).map_err(|error| s3(crate::ops::OpError::from(error)))?;
-                let found = config.buckets.get(&bucket_name(&target.bucket).map_err(s3)?);
-                let refused = |text| Err(s3(custom("InvalidTargetBucketForLogging", 400, text)));
-                match found {
-                    None => return refused("The target bucket for logging does not exist"),
-                    Some(found) if found.owner != source.owner => {
-                        return refused(
-                            "The owner for the bucket to be logged and the target bucket must be the same.",
-                        );
-                    }
-                    Some(_) => Some(serde_json::to_string(&target).unwrap_or_default()),
-                }
+                check_target(&config, &wants, &target, &self.region).map_err(s3)?;
+                Some(serde_json::to_string(&target).unwrap_or_default())
             }
             None => None,
         };
@@ -67,6 +60,35 @@ impl<B: Backend> Operations<B> {
     /// with their next request. Nothing is lost if it fails.
     pub(super) async fn looks_again(&self) {
         drop(self.backend.refresh_config().await);
+    }
+}
+
+/// The target must have the same owner, and must not deny log delivery. That alone keeps no team out, since root owns the buckets of all IAM
+/// users: the target must also allow log delivery, or the requester must be allowed to write the logs itself.
+fn check_target(config: &Config, wants: &Wants, target: &LogTarget, region: &str) -> Result<(), Refusal> {
+    let invalid = |text: &'static str| custom("InvalidTargetBucketForLogging", 400, text);
+    let source = wants.check(config).map_err(OpError::from)?;
+    let bucket = config.buckets.get(&bucket_name(&target.bucket)?);
+    let bucket = bucket.ok_or_else(|| invalid("The target bucket for logging does not exist"))?;
+    if bucket.owner != source.owner {
+        return Err(invalid("The owner for the bucket to be logged and the target bucket must be the same."));
+    }
+    let key = target.key(&source.name, region, now_ms());
+    let key = key.ok_or_else(|| invalid("The TargetPrefix does not give valid object keys."))?;
+    let write = wants.who().wants(bucket.name.clone(), None).asking(&[PUT_OBJECT], Some(key.as_str()));
+    // The headers of this request say nothing about the log objects.
+    let write = write.replacing(
+        &["s3:x-amz-", "s3:requestobjecttag", "s3:object-lock-", "s3:if-"],
+        facts::of_creation("PutObject"),
+    );
+    match LogDelivery::of(config, &source.name, bucket, &key) {
+        LogDelivery::Denied => {
+            Err(invalid("The policy of the target bucket denies s3:PutObject to logging.s3.amazonaws.com."))
+        }
+        LogDelivery::Unspecified if write.check(config).is_err() => Err(invalid(
+            "You must have s3:PutObject permission for the target prefix, or the target bucket must grant it to logging.s3.amazonaws.com.",
+        )),
+        LogDelivery::Granted | LogDelivery::Unspecified => Ok(()),
     }
 }
 

@@ -12,13 +12,13 @@ use crate::http::request::headers::kept;
 use crate::http::request::normalize::as_sent;
 use crate::http::response::headers;
 use crate::http::response::xml::repeated;
-use crate::ops::copy::{Origin, Target};
+use crate::ops::copy::{Origin, Target, with_source_tags};
 use crate::ops::delete::{self, Deleted, Deletion};
 use crate::ops::encryption::Encrypting;
 use crate::ops::encryption::asked::OF_SOURCE;
 use crate::ops::requester::Wants;
-use crate::ops::{Backend, OpError, actions, attributes, facts, retention};
-use crate::transfer::{AccessError, Destination, Wanted};
+use crate::ops::{Backend, OpError, actions, attributes, facts, reading, retention};
+use crate::transfer::{AccessError, Authorise as _, Destination, Wanted};
 use hyper::HeaderMap;
 use s3s::dto::{
     CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, DeleteObjectInput, DeleteObjectOutput,
@@ -47,11 +47,10 @@ impl<B: Backend> Operations<B> {
         let asked = self.asked_encryption(&request.extensions, as_sent(&request))?;
         let encrypting = Encrypting::new(&self.backend, &wants, asked).await.map_err(s3)?;
         encrypting.mark(&mut headers);
-        let to = Destination::Object {
-            key: translate::key(&request.input.key).map_err(s3)?,
-            headers,
-            precondition: precondition(&request.input)?,
-        };
+        let (key, precondition) =
+            (translate::key(&request.input.key).map_err(s3)?, precondition(&request.input)?);
+        let wants = reading::conditional(&self.backend, &wants, &key, &precondition).await.map_err(s3)?;
+        let to = Destination::Object { key, headers, precondition };
         let kinds = if chose_checksum(&request.headers) { &[][..] } else { &[DEFAULT_KIND] };
         let (stored, mut headers) = self.store(&request, &wants, (to, &encrypting), kinds).await?;
         headers.extend(answered(encrypting.told()));
@@ -168,6 +167,10 @@ impl<B: Backend> Operations<B> {
             return Err(s3(errors::refusal(S3ErrorCode::InvalidRequest, text)));
         }
         let precondition = translate::precondition_of(&request.headers).map_err(s3)?;
+        let source_tags = if replaces_tags { None } else { Some(origin.tags(&self.backend).await) };
+        let wants = source_tags.as_ref().map_or_else(|| wants.clone(), |tags| with_source_tags(&wants, tags));
+        wants.bucket_now(&self.backend).await.map_err(s3)?;
+        let wants = reading::conditional(&self.backend, &wants, &key, &precondition).await.map_err(s3)?;
         let mut sent = kept(as_sent(&request)).map_err(s3)?;
         retention::admit(&self.backend, &wants, &sent).await.map_err(s3)?;
         self.give_acl(&wants, as_sent(&request), &mut sent).await?;
@@ -179,6 +182,9 @@ impl<B: Backend> Operations<B> {
             let known = manifest.checksums.first().map(|checksum| checksum.kind);
             let kind = announced.map(|(kind, _)| kind).or(known).unwrap_or(DEFAULT_KIND);
             let headers = if replaces { given } else { manifest.headers.clone() };
+            // The source may have changed since its tags were read.
+            let wants = if replaces_tags { wants.clone() } else { with_source_tags(&wants, &beside.tags) };
+            wants.check(&self.backend.config())?;
             let is_tagged = !replaces_tags && !beside.tags.is_empty();
             if is_tagged && !self.may_copy_tags(&origin, beside, &wants) {
                 return Err(OpError::Access(AccessError::Denied));

@@ -76,7 +76,7 @@ impl<B: Backend> Operations<B> {
         let Reading { manifest, attributes, version_id, parts, range, transports, mut body } = reading;
         let answer = Answer {
             manifest: &manifest,
-            attributes: &attributes,
+            attributes: &wants.visible(&self.backend.config(), &attributes),
             version_id,
             parts: input.part_number.and(parts),
             range: partial(wanted, range, manifest.size),
@@ -141,7 +141,7 @@ impl<B: Backend> Operations<B> {
         let range = partial(wanted, range, manifest.size);
         let answer = Answer {
             manifest: &manifest,
-            attributes: &attributes,
+            attributes: &wants.visible(&self.backend.config(), &attributes),
             version_id,
             parts: input.part_number.and(parts),
             range,

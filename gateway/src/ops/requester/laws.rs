@@ -1,15 +1,14 @@
 //! What a bucket's own documents say of access, read once for each version of them.
 
+use super::stored_policy::{POLICY, StoredPolicy};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tenfour_access::{Named, Policy};
+use tenfour_access::Named;
 use tenfour_metadata::api::cluster::BucketSettings;
 use tenfour_types::BucketName;
 use tenfour_types::bugs::{Bug, is_planted};
 
-/// The document with a bucket's policy.
-pub const POLICY: &str = "policy";
 /// The document that says whether everybody may be let in.
 pub const PUBLIC_ACCESS: &str = "publicAccessBlock";
 
@@ -63,8 +62,7 @@ impl Laws {
     }
 
     fn read(text: &str, settings: &BucketSettings) -> Self {
-        // It was checked when it was set, maybe by a release that knows other actions.
-        let policy = Policy::of_resource(text).ok();
+        let policy = StoredPolicy::of(settings).and_then(|stored| stored.parse().ok());
         Self {
             policy: policy.map(|policy| Named { name: "the bucket's policy".to_owned(), policy }),
             minds_tags: minds_tags(text),

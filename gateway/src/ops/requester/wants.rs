@@ -1,14 +1,16 @@
 //! What somebody wants to do in a bucket.
 
 use super::laws::{Laws, PublicAccess, minds_tags};
-use super::{Arrival, Question, Requester, rules_of};
+use super::{Arrival, Question, Requester, overwrite, rules_of};
 use crate::acls;
-use crate::ops::actions::{PUT_OBJECT, is_of_existing};
+use crate::ops::actions::{self, PUT_OBJECT, is_of_existing, is_of_initiator};
+use crate::ops::facts::Fact;
 use crate::ops::{Backend, OpError};
 use crate::transfer::{AccessError, Asker, Authorise};
 use parking_lot::Mutex;
+use std::borrow::Cow;
 use std::sync::Arc;
-use tenfour_access::{ACCOUNT, Context, Decision, Identity, PrincipalKind, Rules};
+use tenfour_access::{ACCOUNT, Context, Decision, Identity, PrincipalKind, Rules, condition_keys};
 use tenfour_metadata::api::cluster::BucketSettings;
 use tenfour_metadata::api::index::EventKind;
 use tenfour_metadata::api::{Bucket, Config};
@@ -30,11 +32,19 @@ pub struct Wants {
 struct Asks {
     /// All of them must be allowed.
     actions: Vec<&'static str>,
+    /// The operation's main action. It determines which condition keys the request has.
+    main_action: &'static str,
     key: Option<String>,
     resource: String,
     /// Condition keys that the operation knows, and the head of the request does not say.
     facts: Vec<(String, String)>,
+    /// Prefixes, in lower case, of the condition keys that must not come from the head of the request.
+    ignored: &'static [&'static str],
     object: Object,
+    /// The canonical id of whoever initiated the multipart upload that the request is for.
+    initiator: Option<String>,
+    /// Another request that has to be allowed as well.
+    prerequisite: Option<Wants>,
     /// What conditions may ask about it, for who asks.
     context: Mutex<Option<(Arc<Identity>, Arc<Context>)>>,
 }
@@ -78,7 +88,8 @@ impl Wants {
     pub fn asking(&self, actions: &[&'static str], key: Option<&str>) -> Self {
         let (actions, key) = (actions.to_vec(), key.map(str::to_owned));
         let resource = self.resource(key.as_deref());
-        self.with(Asks { actions, key, resource, ..Asks::default() })
+        let main_action = actions.first().copied().unwrap_or_default();
+        self.with(Asks { actions, main_action, key, resource, ..Asks::default() })
     }
 
     /// The same, for another action as well.
@@ -92,6 +103,23 @@ impl Wants {
             return self.clone();
         }
         self.with(Asks { facts: [&self.asks.facts[..], &facts].concat(), ..self.asks.copy() })
+    }
+
+    /// Like [`Self::knowing`], and drops the keys of the request's head that start with one of these lower-case prefixes. For headers that the
+    /// operation ignores: they must not satisfy a condition.
+    pub fn replacing(&self, ignored: &'static [&'static str], facts: Vec<Fact>) -> Self {
+        let kept = self.asks.facts.iter().filter(|(key, _)| !has_prefix(&key.to_ascii_lowercase(), ignored));
+        self.with(Asks { ignored, facts: kept.cloned().chain(facts).collect(), ..self.asks.copy() })
+    }
+
+    /// Requires that another request is allowed too, whenever this one is authorized.
+    pub fn requiring(&self, prerequisite: Self) -> Self {
+        self.with(Asks { prerequisite: Some(prerequisite), ..self.asks.copy() })
+    }
+
+    /// Records who initiated the multipart upload.
+    pub fn initiated_by(&self, initiator: Option<String>) -> Self {
+        self.with(Asks { initiator, ..self.asks.copy() })
     }
 
     /// The same, when it is known which object it is for; `None`: there is none.
@@ -166,9 +194,36 @@ impl Wants {
 
     /// Whether who asks may also do this to the same object. Only asked: nothing is refused if not.
     pub fn may(&self, config: &Config, action: &'static str) -> bool {
-        let mut aside = self.with(Asks { actions: vec![action], ..self.asks.copy() });
-        aside.who = aside.who.aside();
-        aside.check(config).is_ok()
+        self.with(Asks { actions: vec![action], prerequisite: None, ..self.asks.copy() }).is_allowed(config)
+    }
+
+    /// Whether it is allowed. A denial is not recorded for the audit log.
+    pub fn is_allowed(&self, config: &Config) -> bool {
+        Self { who: self.who.aside(), ..self.clone() }.check(config).is_ok()
+    }
+
+    /// The attributes that a GET or HEAD may report. Tags, retention and legal hold each need a permission of their own.
+    pub fn visible<'a>(&self, config: &Config, attributes: &'a Attributes) -> Cow<'a, Attributes> {
+        let denies = |operation| {
+            let is_version = self.asks.main_action == "s3:GetObjectVersion";
+            let wants = self.seeing(Some(attributes.clone()));
+            !actions::of(operation, is_version)
+                .unwrap_or_default()
+                .iter()
+                .all(|action| wants.may(config, action))
+        };
+        let mut visible = Cow::Borrowed(attributes);
+        if !attributes.tags.is_empty() && denies("GetObjectTagging") {
+            visible.to_mut().tags.clear();
+        }
+        if attributes.retention.is_some() && denies("GetObjectRetention") {
+            visible.to_mut().retention = None;
+        }
+        if (attributes.legal_hold || attributes.hold_was_set) && denies("GetObjectLegalHold") {
+            let visible = visible.to_mut();
+            (visible.legal_hold, visible.hold_was_set) = (false, false);
+        }
+        visible
     }
 
     /// Who asks, and the bucket, if both are there and the bucket's owner is the one that the client expects.
@@ -205,7 +260,12 @@ impl Wants {
             return self.who.note(identity, asked(""), refused("the bucket's policy cannot be read"));
         }
         self.asks.actions.iter().all(|action| {
-            let granted = settings.and_then(|settings| self.granted(bucket, settings, identity, action));
+            let is_initiator = identity.owner.is_some() && identity.owner == self.asks.initiator;
+            let granted = if is_initiator && is_of_initiator(action) {
+                Some("the initiator of an upload may list its parts and abort it".to_owned())
+            } else {
+                settings.and_then(|settings| self.granted(bucket, settings, identity, action))
+            };
             let rules = Rules {
                 resource: laws.as_ref().and_then(|laws| laws.policy.as_ref()),
                 restricts_public: laws.as_ref().is_some_and(|laws| laws.restricts_public),
@@ -239,8 +299,9 @@ impl Wants {
         }
         let mut context = self.who.context(config, identity);
         // What the operation knows counts, not what the head says beside it.
-        self.asks.facts.iter().for_each(|(key, _)| context.remove(key));
-        self.asks.facts.iter().for_each(|(key, value)| context.add(key, &**value));
+        context.retain(|key| !has_prefix(key, self.asks.ignored));
+        overwrite(&mut context, &self.asks.facts);
+        context.retain(|key| condition_keys::applies_to(key, self.asks.main_action));
         for (name, value) in self.seen().iter().flat_map(|object| &object.tags) {
             context.add(&format!("s3:ExistingObjectTag/{name}"), &**value);
         }
@@ -254,13 +315,21 @@ impl Asks {
     fn copy(&self) -> Self {
         Self {
             actions: self.actions.clone(),
+            main_action: self.main_action,
             key: self.key.clone(),
             resource: self.resource.clone(),
             facts: self.facts.clone(),
+            ignored: self.ignored,
             object: self.object.clone(),
+            initiator: self.initiator.clone(),
+            prerequisite: self.prerequisite.clone(),
             context: Mutex::default(),
         }
     }
+}
+
+fn has_prefix(key: &str, prefixes: &[&str]) -> bool {
+    prefixes.iter().any(|prefix| key.starts_with(prefix))
 }
 
 /// Whether a policy of anybody may bind something to the tags of objects.
@@ -273,6 +342,9 @@ fn identities_mind_tags(config: &Config) -> bool {
 impl Authorise for Wants {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         let (identity, bucket) = self.enter(config)?;
+        if let Some(prerequisite) = &self.asks.prerequisite {
+            prerequisite.check(config)?;
+        }
         if self.decide(config, &identity, &bucket) { Ok(bucket) } else { Err(AccessError::Denied) }
     }
 

@@ -25,7 +25,7 @@ use super::signed::unknown_key;
 use super::{Api, caller};
 use crate::ops::Backend;
 use tenfour_access::session::SessionOf;
-use view::{Fresh, View};
+use view::{Fresh, Target, View};
 
 /// What an operation does.
 #[derive(Clone, Copy)]
@@ -56,9 +56,9 @@ pub async fn answer<B: Backend>(service: &Api<B>, call: &Call) -> Result<Xml, Ap
     };
     let fresh = Fresh::new();
     let operation = |view: &View<'_>| {
-        authorise(view, &view.resource(*target))?;
+        authorise(view, *target, &view.resource(*target))?;
         if let Some(renamed) = view.renamed() {
-            authorise(view, &renamed)?;
+            authorise(view, *target, &renamed)?;
         }
         match does {
             Does::Read(look) => Ok((None, look(view)?)),
@@ -74,7 +74,7 @@ pub async fn answer<B: Backend>(service: &Api<B>, call: &Call) -> Result<Xml, Ap
 }
 
 /// Whether who calls may do it, by its policies alone: root may, and everybody else needs one.
-fn authorise(view: &View<'_>, resource: &str) -> Result<(), ApiError> {
+fn authorise(view: &View<'_>, target: Target, resource: &str) -> Result<(), ApiError> {
     let action = format!("iam:{}", view.call.action);
-    caller::authorise(view.call, view.identity, &action, resource, &view.context())
+    caller::authorise(view.call, view.identity, &action, resource, &view.context(target))
 }

@@ -29,7 +29,9 @@ pub(super) fn create(view: &View<'_>) -> Changed {
 }
 
 pub(super) fn get(view: &View<'_>) -> Result<Xml, ApiError> {
-    Ok(Xml::default().element("Role", show::role_in_full(role(view)?)))
+    let role = role(view)?;
+    let trust = view.directory.with_current_principals(&role.trust, &role.trust_ids);
+    Ok(Xml::default().element("Role", show::role_in_full(&Role { trust, ..role.clone() })))
 }
 
 pub(super) fn list(view: &View<'_>) -> Result<Xml, ApiError> {

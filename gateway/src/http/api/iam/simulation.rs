@@ -1,18 +1,14 @@
 //! What somebody's policies would say of an action, without doing it.
 
-use super::view::View;
+use super::view::{View, policy_source};
 use crate::http::api::answer::{ApiError, Xml};
-use tenfour_access::directory::Holder;
 use tenfour_access::{Context, Identity, Matched, Request, Rules, builtin, decide, matching};
 
 /// Most questions at once: actions times resources.
 const QUESTIONS_MAX: usize = 1_000;
 
 pub(super) fn principal(view: &View<'_>) -> Result<Xml, ApiError> {
-    let arn = view.required("PolicySourceArn")?;
-    let name = arn.rsplit('/').next().unwrap_or_default();
-    let holder = if arn.contains(":user/") { Holder::User(name) } else { Holder::Role(name) };
-    let identity = view.directory.identity(holder)?;
+    let identity = view.directory.identity(policy_source(view.required("PolicySourceArn")?))?;
     let parameters = &view.call.parameters;
     let actions = parameters.list("ActionNames");
     let mut resources = parameters.list("ResourceArns");

@@ -1,7 +1,7 @@
 //! The operations: their names, what each is about, and what answers it.
 
 use super::Does::{self, Change, Read};
-use super::view::Target::{self, All, Group, Policy, Provider, Role, User};
+use super::view::Target::{self, All, Group, KeyHolder, Policy, PolicySource, Provider, Role, User};
 use super::{accounts, details, groups, keys, policies, providers, rights, roles, simulation, users};
 
 /// All of them.
@@ -27,7 +27,7 @@ pub(super) const OPERATIONS: &[(&str, Target, Does)] = &[
     ("ListAccessKeys", User, Read(keys::list)),
     ("UpdateAccessKey", User, Change(keys::update)),
     ("DeleteAccessKey", User, Change(keys::delete)),
-    ("GetAccessKeyLastUsed", All, Read(keys::last_used)),
+    ("GetAccessKeyLastUsed", KeyHolder, Read(keys::last_used)),
     ("CreateGroup", Group, Change(groups::create)),
     ("GetGroup", Group, Read(groups::get)),
     ("ListGroups", All, Read(groups::list)),
@@ -84,7 +84,7 @@ pub(super) const OPERATIONS: &[(&str, Target, Does)] = &[
     ("UntagPolicy", Policy, Change(policies::untag)),
     ("ListPolicyTags", Policy, Read(policies::tags)),
     ("ListEntitiesForPolicy", Policy, Read(policies::entities)),
-    ("SimulatePrincipalPolicy", All, Read(simulation::principal)),
+    ("SimulatePrincipalPolicy", PolicySource, Read(simulation::principal)),
     ("CreateOpenIDConnectProvider", Provider, Change(providers::create)),
     ("GetOpenIDConnectProvider", Provider, Read(providers::get)),
     ("ListOpenIDConnectProviders", All, Read(providers::list)),

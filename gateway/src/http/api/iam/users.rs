@@ -5,6 +5,7 @@ use super::page::page;
 use super::show;
 use super::view::View;
 use crate::http::api::answer::{ApiError, Xml};
+use crate::ops::policy_check::unbound_deny;
 use tenfour_access::directory::{Document as _, User};
 
 pub(super) fn create(view: &View<'_>) -> Changed {
@@ -41,6 +42,16 @@ pub(super) fn list(view: &View<'_>) -> Result<Xml, ApiError> {
 pub(super) fn update(view: &View<'_>) -> Changed {
     let name = view.required("UserName")?;
     let changes = view.directory.update_user(name, view.get("NewUserName"), view.get("NewPath"))?;
+    let arn = view.directory.user(name)?.arn();
+    if view.renamed().is_some_and(|new| new != arn)
+        && let Some(policy) = unbound_deny(view.config, &arn)
+    {
+        let text = format!(
+            "Renaming {arn} would end a Deny in the {policy}, which matches it by name. Store that policy again, with the cluster at level 4 \
+             or later, and retry."
+        );
+        return Err(ApiError::new("InvalidInput", 400, text));
+    }
     Ok((changes, Xml::default()))
 }
 

@@ -6,7 +6,7 @@ use crate::http::api::caller;
 use crate::ops::now_ms;
 use rand::RngExt as _;
 use std::collections::BTreeMap;
-use tenfour_access::directory::{Birth, Document, Naming};
+use tenfour_access::directory::{Birth, Document, Holder, Naming, Role, User};
 use tenfour_access::{ACCOUNT, Context, Directory, Identity, PrincipalKind};
 use tenfour_metadata::api::Config;
 
@@ -55,6 +55,16 @@ pub enum Target {
     Policy,
     /// `OpenIDConnectProviderArn`, or the provider that is to be made.
     Provider,
+    /// The user who has `AccessKeyId`.
+    KeyHolder,
+    /// The user or role in `PolicySourceArn`.
+    PolicySource,
+}
+
+/// Whose policies a simulation is about.
+pub fn policy_source(arn: &str) -> Holder<'_> {
+    let name = arn.rsplit('/').next().unwrap_or_default();
+    if arn.contains(":user/") { Holder::User(name) } else { Holder::Role(name) }
 }
 
 /// What an operation sees.
@@ -130,6 +140,9 @@ impl<'a> View<'a> {
                 let known = name.and_then(|name| directory.user(name).ok());
                 known.map_or_else(|| named("user", name), Document::arn)
             }
+            Target::KeyHolder | Target::PolicySource => {
+                self.entity(target).map_or_else(|| "*".to_owned(), |(arn, _)| arn)
+            }
             Target::Group => {
                 let name = self.get("GroupName");
                 let known = name.and_then(|name| directory.group(name).ok());
@@ -148,6 +161,31 @@ impl<'a> View<'a> {
                 let arn = self.known_arn("OpenIDConnectProviderArn");
                 let name = self.get("Url").and_then(|url| url.split_once("://")).map(|(_, name)| name);
                 arn.unwrap_or_else(|| named("oidc-provider", name))
+            }
+        }
+    }
+
+    /// The ARN and tags of what the call is about, if that exists and can have tags.
+    fn entity(&self, target: Target) -> Option<(String, &'a BTreeMap<String, String>)> {
+        let directory = self.directory;
+        let user = |user: &'a User| (user.arn(), &user.entity.tags);
+        let role = |role: &'a Role| (role.arn(), &role.entity.tags);
+        match target {
+            Target::All | Target::Group => None,
+            Target::User => directory.user(self.user_name().ok()?).ok().map(user),
+            Target::Role => directory.role(self.get("RoleName")?).ok().map(role),
+            Target::KeyHolder => directory.holder_of(self.get("AccessKeyId")?).map(user),
+            Target::PolicySource => match policy_source(self.get("PolicySourceArn")?) {
+                Holder::User(name) => directory.user(name).ok().map(user),
+                Holder::Role(name) | Holder::Group(name) => directory.role(name).ok().map(role),
+            },
+            Target::Policy => {
+                let policy = directory.managed(&self.known_arn("PolicyArn")?).ok()?;
+                Some((policy.arn(), &policy.entity.tags))
+            }
+            Target::Provider => {
+                let provider = directory.provider(&self.known_arn("OpenIDConnectProviderArn")?).ok()?;
+                Some((provider.arn(), &provider.tags))
             }
         }
     }
@@ -194,6 +232,11 @@ impl<'a> View<'a> {
             | "DetachRolePolicy"
             | "PutRolePolicy"
             | "DeleteRolePolicy"
+            | "DeleteRole"
+            | "GetRole"
+            | "UpdateAssumeRolePolicy"
+            | "UpdateRole"
+            | "UpdateRoleDescription"
             | "DeleteRolePermissionsBoundary" => {
                 directory.role(self.get("RoleName")?).ok()?.boundary.as_deref()
             }
@@ -202,8 +245,14 @@ impl<'a> View<'a> {
     }
 
     /// What conditions may ask about the call. Parameters that the operation does not read say nothing: anybody can add some.
-    pub fn context(&self) -> Context {
+    pub fn context(&self, target: Target) -> Context {
         let mut context = caller::context(self.call, self.directory, &self.identity.principal);
+        // IAM is a global service, with its endpoint in this region.
+        context.remove("aws:RequestedRegion");
+        context.add("aws:RequestedRegion", "us-east-1");
+        if let Some((_, tags)) = self.entity(target) {
+            caller::add_resource_tags(&mut context, tags);
+        }
         let action = &*self.call.action;
         if let Some(arn) = self.boundary() {
             context.add("iam:PermissionsBoundary", arn);

@@ -122,6 +122,7 @@ impl Assuming<'_> {
             let reason = "there is no such role, or nobody can read who may assume it".to_owned();
             return Err(self.refused(self.action, wish.role, Decision { is_allowed: false, reason }));
         };
+        caller::add_resource_tags(&mut self.context, &role.entity.tags);
         self.may(self.action, wish.role, &trust)?;
         if !wish.tags.all.is_empty() {
             self.may("sts:TagSession", wish.role, &trust)?;

@@ -3,10 +3,12 @@
 use super::super::Api;
 use super::super::answer::{ApiError, Xml};
 use super::super::call::Call;
+use super::super::caller;
 use super::asked::{self, Tags};
 use super::assume::policies;
 use super::issue::{self, Wanted};
-use crate::ops::Backend;
+use crate::ops::requester::directory;
+use crate::ops::{Backend, OpError};
 use tenfour_access::session::SessionOf;
 use tenfour_access::{ACCOUNT, PrincipalKind};
 
@@ -66,11 +68,12 @@ pub async fn federation<B: Backend>(api: &Api<B>, call: &Call) -> Result<Xml, Ap
     let (config, keys) = issue::newest(api.backend()).await?;
     let (arn, id) = (format!("arn:aws:sts::{ACCOUNT}:federated-user/{name}"), format!("{ACCOUNT}:{name}"));
     let tagging = (!tags.all.is_empty()).then_some("sts:TagSession");
+    // Owning buckets does not allow it: the caller chooses the name, and gets what is shared with that name.
+    let identity = requester.identity(&config).map_err(OpError::from)?;
+    let mut context = caller::context(call, &directory(&config), &identity.principal);
+    tags.ask(&mut context);
     for action in ["sts:GetFederationToken"].into_iter().chain(tagging) {
-        requester.may(&config, action, &arn).map_err(|_| {
-            let text = format!("Not authorized to perform {action} on resource: {arn}");
-            ApiError::new("AccessDenied", 403, text)
-        })?;
+        caller::authorise(call, &identity, action, &arn, &context)?;
     }
     let secret_digest = keys.digest(requester.secret_key());
     let of = SessionOf::Federated {

@@ -11,6 +11,7 @@ use crate::ops::requester::directory;
 use crate::ops::{Backend, now_ms};
 use serde_json::Value;
 use std::borrow::Cow;
+use tenfour_access::condition_keys::SESSION_CLAIMS;
 use tenfour_access::directory::{Document as _, OidcProvider};
 use tenfour_access::{Identity, Principal};
 use tenfour_metadata::api::Config;
@@ -57,7 +58,7 @@ pub async fn assume_role<B: Backend>(api: &Api<B>, call: &Call) -> Result<Xml, A
         owner: None,
     };
     // These the session keeps: its role's policies may ask about them, or name a folder by them.
-    let kept = [":sub", ":aud", ":oaud", ":amr"].map(|claim| format!("{name}{claim}"));
+    let kept = SESSION_CLAIMS.map(|claim| format!("{name}:{claim}"));
     wish.handed_on = known.into_iter().filter(|(key, _)| kept.contains(key)).collect();
     wish.handed_on.push(("aws:FederatedProvider".to_owned(), arn.clone()));
     let action = "sts:AssumeRoleWithWebIdentity";

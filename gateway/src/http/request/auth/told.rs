@@ -4,7 +4,7 @@ use crate::http::query::Query;
 use crate::http::request::headers::{joined, take_moved};
 use crate::http::request::signature::SignatureKind;
 use crate::ops::attributes::is_attribute;
-use crate::ops::facts::of_headers;
+use crate::ops::facts::{Fact, of_headers};
 use crate::ops::now_ms;
 use crate::ops::requester::Circumstances;
 use hyper::header::DATE;
@@ -64,18 +64,15 @@ impl Told {
         Self { headers: parts.headers.clone(), uri: parts.uri.clone(), is_tls, is_control, signature }
     }
 
-    /// When it was signed, milliseconds since 1970.
-    fn signed_ms(&self, query: &Query) -> Option<u64> {
-        let stamp = match self.signature {
+    /// When it was signed, as the client wrote it.
+    fn signed_at<'a>(&'a self, query: &'a Query) -> Option<&'a str> {
+        Some(match self.signature {
             Signed::Presigned => query.get("X-Amz-Date")?,
             Signed::Header | Signed::HeaderV2 => {
                 self.headers.get("x-amz-date").or_else(|| self.headers.get(DATE))?.to_str().ok()?
             }
             Signed::PresignedV2 | Signed::Form | Signed::Not => return None,
-        };
-        let date = PrimitiveDateTime::parse(stamp, STAMP).map(PrimitiveDateTime::assume_utc);
-        let date = date.or_else(|_| OffsetDateTime::parse(stamp, &Rfc2822)).ok()?;
-        u64::try_from((date - OffsetDateTime::UNIX_EPOCH).whole_milliseconds()).ok()
+        })
     }
 
     /// Whether the operation does what a header of this name says, or it is about the client.
@@ -87,6 +84,20 @@ impl Told {
             _ => !(is_attribute(name) && query.has_any(&IN_BODY)),
         }
     }
+}
+
+fn signature_age(signed_at: &str) -> Option<Fact> {
+    let date = PrimitiveDateTime::parse(signed_at, STAMP).map(PrimitiveDateTime::assume_utc);
+    let date = date.or_else(|_| OffsetDateTime::parse(signed_at, &Rfc2822)).ok()?;
+    let signed_ms = u64::try_from((date - OffsetDateTime::UNIX_EPOCH).whole_milliseconds()).ok()?;
+    Some(("s3:signatureAge".to_owned(), now_ms().saturating_sub(signed_ms).to_string()))
+}
+
+/// The condition keys of a form's signature, which is in its body. `date` is the field `x-amz-date`, which only version 4 signs.
+pub fn of_form_signature(is_v2: bool, date: Option<&str>) -> Vec<Fact> {
+    let version =
+        ("s3:signatureversion".to_owned(), if is_v2 { "AWS" } else { "AWS4-HMAC-SHA256" }.to_owned());
+    [version].into_iter().chain(date.filter(|_| !is_v2).and_then(signature_age)).collect()
 }
 
 impl Circumstances for Told {
@@ -103,8 +114,8 @@ impl Circumstances for Told {
         kind.into_iter().for_each(|kind| context.add("s3:authType", kind));
         version.into_iter().for_each(|version| context.add("s3:signatureversion", version));
         let Some(query) = Query::parse(self.uri.query()) else { return };
-        if let Some(signed_ms) = self.signed_ms(&query) {
-            context.add("s3:signatureAge", now_ms().saturating_sub(signed_ms).to_string());
+        if let Some((key, age)) = self.signed_at(&query).and_then(signature_age) {
+            context.add(&key, age);
         }
         for (name, key) in PARAMETERS.into_iter().filter(|_| !self.is_control) {
             query.get(name).into_iter().for_each(|value| context.add(key, value));

@@ -1,0 +1,276 @@
+//! The condition keys that Amazon defines for S3 requests, and which requests have them here.
+//!
+//! Names are case-insensitive. A name that ends in `/` is followed by a tag key.
+
+/// Keys that any request may have.
+const GENERAL: &[&str] = &[
+    "aws:CurrentTime",
+    "aws:EpochTime",
+    "aws:FederatedProvider",
+    "aws:MultiFactorAuthPresent",
+    "aws:PrincipalAccount",
+    "aws:PrincipalArn",
+    "aws:PrincipalIsAWSService",
+    "aws:PrincipalServiceName",
+    "aws:PrincipalServiceNamesList",
+    "aws:PrincipalTag/",
+    "aws:PrincipalType",
+    "aws:Referer",
+    "aws:RequestTag/",
+    "aws:RequestedRegion",
+    "aws:ResourceAccount",
+    "aws:SecureTransport",
+    "aws:SourceAccount",
+    "aws:SourceArn",
+    "aws:SourceIdentity",
+    "aws:SourceIp",
+    "aws:TagKeys",
+    "aws:TokenIssueTime",
+    "aws:UserAgent",
+    "aws:ViaAWSMCPService",
+    "aws:ViaAWSService",
+    "aws:userid",
+    "aws:username",
+    "s3:ResourceAccount",
+    "s3:TlsVersion",
+    "s3:authType",
+    "s3:signatureAge",
+    "s3:signatureversion",
+    "s3:x-amz-content-sha256",
+];
+
+const CREATE: &[&str] = &["s3:CreateBucket"];
+const PUT: &[&str] = &["s3:PutObject"];
+const LIST: &[&str] = &["s3:ListBucket", "s3:ListBucketVersions", "s3:ListBucketMultipartUploads"];
+const ACL: &[&str] =
+    &["s3:CreateBucket", "s3:PutBucketAcl", "s3:PutObject", "s3:PutObjectAcl", "s3:PutObjectVersionAcl"];
+const TAGGING: &[&str] = &["s3:PutObject", "s3:PutObjectTagging", "s3:PutObjectVersionTagging"];
+const RETENTION: &[&str] = &["s3:PutObject", "s3:PutObjectRetention"];
+const EXISTING_OBJECT: &[&str] = &[
+    "s3:DeleteObjectTagging",
+    "s3:DeleteObjectVersionTagging",
+    "s3:GetObject",
+    "s3:GetObjectAcl",
+    "s3:GetObjectAttributes",
+    "s3:GetObjectTagging",
+    "s3:GetObjectVersion",
+    "s3:GetObjectVersionAcl",
+    "s3:GetObjectVersionAttributes",
+    "s3:GetObjectVersionTagging",
+    "s3:PutObjectAcl",
+    "s3:PutObjectTagging",
+    "s3:PutObjectVersionAcl",
+    "s3:PutObjectVersionTagging",
+];
+const VERSION: &[&str] = &[
+    "s3:DeleteObjectVersion",
+    "s3:DeleteObjectVersionTagging",
+    "s3:GetObjectLegalHold",
+    "s3:GetObjectRetention",
+    "s3:GetObjectVersion",
+    "s3:GetObjectVersionAcl",
+    "s3:GetObjectVersionAttributes",
+    "s3:GetObjectVersionTagging",
+    "s3:PutObjectLegalHold",
+    "s3:PutObjectRetention",
+    "s3:PutObjectVersionAcl",
+    "s3:PutObjectVersionTagging",
+];
+
+/// Keys that only requests for these actions have. Other operations ignore the header or parameter, so a client could choose its value freely.
+const BY_ACTION: &[(&str, &[&str])] = &[
+    ("s3:ExistingObjectTag/", EXISTING_OBJECT),
+    ("s3:ObjectCreationOperation", PUT),
+    ("s3:RequestObjectTag/", TAGGING),
+    ("s3:RequestObjectTagKeys", TAGGING),
+    ("s3:VersionId", VERSION),
+    ("s3:delimiter", LIST),
+    ("s3:if-match", &["s3:PutObject", "s3:DeleteObject", "s3:DeleteObjectVersion"]),
+    ("s3:if-none-match", PUT),
+    ("s3:locationconstraint", CREATE),
+    ("s3:max-keys", LIST),
+    ("s3:object-lock-legal-hold", &["s3:PutObject", "s3:PutObjectLegalHold"]),
+    ("s3:object-lock-mode", RETENTION),
+    ("s3:object-lock-remaining-retention-days", RETENTION),
+    ("s3:object-lock-retain-until-date", RETENTION),
+    ("s3:prefix", LIST),
+    ("s3:x-amz-acl", ACL),
+    ("s3:x-amz-copy-source", PUT),
+    ("s3:x-amz-grant-full-control", ACL),
+    ("s3:x-amz-grant-read", ACL),
+    ("s3:x-amz-grant-read-acp", ACL),
+    ("s3:x-amz-grant-write", ACL),
+    ("s3:x-amz-grant-write-acp", ACL),
+    ("s3:x-amz-metadata-directive", PUT),
+    ("s3:x-amz-object-ownership", CREATE),
+    ("s3:x-amz-server-side-encryption", PUT),
+    ("s3:x-amz-server-side-encryption-aws-kms-key-id", PUT),
+    (
+        "s3:x-amz-server-side-encryption-customer-algorithm",
+        &["s3:PutObject", "s3:GetObject", "s3:GetObjectVersion"],
+    ),
+    ("s3:x-amz-storage-class", PUT),
+    ("s3:x-amz-website-redirect-location", PUT),
+];
+
+/// Further actions that a request for the first one may need. They are authorized with that request's keys.
+const DEPENDENT_ACTIONS: &[(&str, &[&str])] = &[
+    (
+        "s3:PutObject",
+        &[
+            "s3:BypassGovernanceRetention",
+            "s3:PutObjectAcl",
+            "s3:PutObjectLegalHold",
+            "s3:PutObjectRetention",
+            "s3:PutObjectTagging",
+            "s3:PutObjectVersionAcl",
+        ],
+    ),
+    ("s3:GetObject", &["s3:GetObjectAttributes", "s3:GetObjectLegalHold", "s3:GetObjectRetention"]),
+    ("s3:DeleteObjectVersion", &["s3:BypassGovernanceRetention"]),
+    (
+        "s3:CreateBucket",
+        &[
+            "s3:PutBucketAcl",
+            "s3:PutBucketObjectLockConfiguration",
+            "s3:PutBucketOwnershipControls",
+            "s3:PutBucketVersioning",
+            "s3:TagResource",
+        ],
+    ),
+];
+
+/// Keys of features that a cluster does not have: organizations, VPCs, MFA, other services, access points, batch jobs, annotations. They are
+/// absent from every request, as on Amazon when the feature is not involved.
+const ABSENT: &[&str] = &[
+    "aws:AssumedRoot",
+    "aws:CalledVia",
+    "aws:CalledViaAWSMCP",
+    "aws:CalledViaFirst",
+    "aws:CalledViaLast",
+    "aws:ChatbotSourceArn",
+    "aws:Ec2InstanceSourcePrivateIPv4",
+    "aws:Ec2InstanceSourceVpc",
+    "aws:IsMcpServiceAction",
+    "aws:MultiFactorAuthAge",
+    "aws:PrincipalOrgID",
+    "aws:PrincipalOrgPaths",
+    "aws:ResourceOrgID",
+    "aws:ResourceOrgPaths",
+    "aws:SourceOrgID",
+    "aws:SourceOrgPaths",
+    "aws:SourceOwner",
+    "aws:SourceVpc",
+    "aws:SourceVpcArn",
+    "aws:SourceVpce",
+    "aws:VpcSourceIp",
+    "aws:VpceAccount",
+    "aws:VpceOrgID",
+    "aws:VpceOrgPaths",
+    "ec2:RoleDelivery",
+    "ec2:SourceInstanceArn",
+    "glue:CredentialIssuingService",
+    "glue:RoleAssumedBy",
+    "identitystore:UserId",
+    "lambda:SourceFunctionArn",
+    "s3:AccessGrantScope",
+    "s3:AccessGrantsInstanceArn",
+    "s3:AccessGrantsLocationScope",
+    "s3:AccessPointNetworkOrigin",
+    "s3:AccessPointTag/",
+    "s3:DataAccessPointAccount",
+    "s3:DataAccessPointArn",
+    "s3:ExistingJobOperation",
+    "s3:ExistingJobPriority",
+    "s3:InventoryAccessibleOptionalFields",
+    "s3:JobSuspendedCause",
+    "s3:RequestJobOperation",
+    "s3:RequestJobPriority",
+    "s3:annotation-prefix",
+    "s3:deliverySourceArn",
+    "s3:destinationRegion",
+    "s3:isReplicationPauseRequest",
+    "s3:logType",
+    "s3:max-annotation-results",
+    "s3:object-lock-event-hold",
+    "s3:object-lock-event-hold-duration-days",
+    "s3:resourceArnBeingAuthorized",
+    "s3:x-amz-bucket-namespace",
+    "s3:x-amz-object-annotation-directive",
+    "s3:x-amz-object-if-match",
+    "ssm:SourceInstanceArn",
+];
+
+/// Amazon supplies these for buckets with attribute-based access control, which cannot be enabled here.
+const BUCKET_TAGS: &[&str] = &["aws:ResourceTag/", "s3:BucketTag/"];
+
+/// The claims of a web identity that its session keeps, as `ISSUER:CLAIM`.
+pub const SESSION_CLAIMS: [&str; 4] = ["sub", "aud", "oaud", "amr"];
+
+/// Prefixes of keys that are not an identity provider's.
+const SERVICES: [&str; 5] = ["aws", "s3", "iam", "sts", "kms"];
+
+/// Which S3 requests have a condition key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Availability {
+    /// Requests for any action may have it.
+    General,
+    /// Only requests for these actions may have it.
+    Actions(&'static [&'static str]),
+    /// No request has it, because it describes a feature that a cluster does not have.
+    Absent,
+    /// It is a tag of the bucket. Buckets have tags, but policies do not see them.
+    BucketTag,
+}
+
+fn is_named(name: &str, key: &str) -> bool {
+    if name.ends_with('/') {
+        key.len() > name.len() && key.get(..name.len()).is_some_and(|head| head.eq_ignore_ascii_case(name))
+    } else {
+        key.eq_ignore_ascii_case(name)
+    }
+}
+
+fn actions_with(key: &str) -> Option<&'static [&'static str]> {
+    BY_ACTION.iter().find(|(name, _)| is_named(name, key)).map(|(_, actions)| *actions)
+}
+
+/// Whether a key belongs to an identity provider rather than to a service.
+pub(crate) fn is_of_provider(key: &str) -> bool {
+    key.split_once(':')
+        .is_some_and(|(prefix, _)| !SERVICES.iter().any(|name| name.eq_ignore_ascii_case(prefix)))
+}
+
+/// `None` if S3 does not know the key.
+pub fn availability(key: &str) -> Option<Availability> {
+    let is_in = |names: &[&str]| names.iter().any(|name| is_named(name, key));
+    let is_claim = key.rsplit_once(':').is_some_and(|(_, claim)| {
+        is_of_provider(key) && SESSION_CLAIMS.iter().any(|name| name.eq_ignore_ascii_case(claim))
+    });
+    if is_claim || is_in(GENERAL) {
+        Some(Availability::General)
+    } else if is_in(ABSENT) {
+        Some(Availability::Absent)
+    } else if is_in(BUCKET_TAGS) {
+        Some(Availability::BucketTag)
+    } else {
+        actions_with(key).map(Availability::Actions)
+    }
+}
+
+/// Whether a request whose main action is `action` keeps this key.
+pub fn applies_to(key: &str, action: &str) -> bool {
+    actions_with(key).is_none_or(|actions| actions.iter().any(|name| name.eq_ignore_ascii_case(action)))
+}
+
+/// The given actions, and those that their requests may need as well.
+pub fn with_dependents(actions: &'static [&'static str]) -> impl Iterator<Item = &'static str> {
+    let dependent = DEPENDENT_ACTIONS.iter().filter(move |(main, _)| actions.contains(main));
+    actions.iter().chain(dependent.flat_map(|(_, actions)| *actions)).copied()
+}
+
+/// A key as policies store it: in lower case, and without the slash that some issuers end in (`id.example/:sub` is `id.example:sub`).
+pub(crate) fn normalize(key: &str) -> Box<str> {
+    let key = key.to_lowercase();
+    if is_of_provider(&key) { key.replacen("/:", ":", 1) } else { key }.into()
+}

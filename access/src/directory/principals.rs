@@ -1,0 +1,193 @@
+//! Resolves the principals that bucket policies and trust policies name.
+//!
+//! A stored policy is bound to the unique ids of its users and roles, as on Amazon: it follows a user who is renamed, and does not apply to a new
+//! user or role that takes an old name.
+
+use super::Directory;
+use super::documents::{Document as _, Rights, Role};
+use crate::policy::{Finding, PrincipalIds, Who};
+use crate::{ACCOUNT, Policy, PolicyError, principal};
+use serde_json::Value;
+
+/// What an ARN in a `Principal` element stands for.
+enum Resolved {
+    /// A user, a role or a role's session, by the value of `aws:userid`.
+    Id(String),
+    /// A federated user. It has no record: its name is chosen when its token is issued.
+    FederatedUser,
+    OtherAccount,
+    /// Nobody has this ARN. The text names a similar one, if there is any.
+    Missing(String),
+}
+
+impl Directory {
+    fn resolve(&self, arn: &str) -> Resolved {
+        let mut parts = arn.splitn(6, ':').skip(4);
+        let (Some(ACCOUNT), Some(resource)) = (parts.next(), parts.next()) else {
+            return Resolved::OtherAccount;
+        };
+        let (kind, path) = resource.split_once('/').unwrap_or_default();
+        let name = path.rsplit('/').next().unwrap_or_default();
+        let found = match kind {
+            "user" => self.user(name).ok().map(|user| (user.arn(), user.entity.id.clone())),
+            "role" => self.role(name).ok().map(|role| (role.arn(), role.entity.id.clone())),
+            "assumed-role" => {
+                let role = self.role(path.split('/').next().unwrap_or_default()).ok();
+                role.map(|role| (session_arn(role, name), format!("{}:{name}", role.entity.id)))
+            }
+            _ if arn == format!("arn:aws:sts::{ACCOUNT}:federated-user/{name}") => {
+                return Resolved::FederatedUser;
+            }
+            _ => None,
+        };
+        match found {
+            Some((actual, id)) if actual == arn => Resolved::Id(id),
+            Some((actual, _)) => Resolved::Missing(format!("{arn} does not exist; did you mean {actual}?")),
+            None => Resolved::Missing(format!("{arn} does not exist")),
+        }
+    }
+
+    /// The current ARN of the principal that `arn` stood for when it was bound to `id`. `None` if it was deleted.
+    fn current_arn(&self, arn: &str, id: &str) -> Option<String> {
+        if matches!(self.resolve(arn), Resolved::Id(current) if current == id) {
+            return Some(arn.to_owned());
+        }
+        // Roles cannot be renamed.
+        self.users().find(|user| user.entity.id == id).map(|user| user.arn())
+    }
+
+    fn is_canonical_id(&self, id: &str) -> bool {
+        let has_it = |user: &super::User| user.owner.as_deref() == Some(id);
+        self.roots.contains_key(id) || self.holder_of(id).is_some_and(has_it) || self.users().any(has_it)
+    }
+
+    /// Why a principal matches nobody, if that is so.
+    fn missing(&self, who: &Who) -> Option<String> {
+        match who {
+            Who::Everybody | Who::Account => None,
+            Who::Arn(arn) => match self.resolve(arn) {
+                Resolved::Id(_) | Resolved::FederatedUser => None,
+                Resolved::OtherAccount => Some(format!("{arn} belongs to another account")),
+                Resolved::Missing(text) => Some(text),
+            },
+            Who::Bound { arn, id } => {
+                self.current_arn(arn, id).is_none().then(|| format!("{arn} was deleted"))
+            }
+            Who::Canonical(id) => {
+                (!self.is_canonical_id(id)).then(|| format!("no user has the canonical id {id}"))
+            }
+            Who::Federated(name) => {
+                let exists =
+                    self.providers().any(|provider| provider.name == **name || provider.arn() == **name);
+                (!exists).then(|| format!("the identity provider {name} does not exist"))
+            }
+            Who::Service(name) => (**name != *principal::LOG_DELIVERY)
+                .then(|| format!("the service {name} makes no requests here")),
+            Who::OtherAccount(account) => Some(format!("{account} is another account")),
+        }
+    }
+
+    /// The ids to store with a new policy. Fails if it names a user or role of this account that does not exist with exactly that ARN.
+    pub fn bind(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
+        let mut ids = PrincipalIds::new();
+        for who in policy.principals() {
+            match who {
+                Who::Arn(arn) => match self.resolve(arn) {
+                    Resolved::Id(id) => drop(ids.insert(arn.to_string(), id)),
+                    Resolved::Missing(text) => return Err(invalid(&text)),
+                    Resolved::FederatedUser | Resolved::OtherAccount => {}
+                },
+                Who::Canonical(_) => self.missing(who).map_or(Ok(()), |text| Err(invalid(&text)))?,
+                _ => {}
+            }
+        }
+        Ok(ids)
+    }
+
+    /// Like [`Self::bind`], but also rejects other accounts, as S3 rejects accounts that do not exist.
+    pub fn bind_bucket_policy(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
+        let mut accounts =
+            policy.principals().filter(|who| matches!(who, Who::Arn(_) | Who::OtherAccount(_)));
+        match accounts.find_map(|who| self.missing(who)) {
+            Some(text) => Err(invalid(&text)),
+            None => self.bind(policy),
+        }
+    }
+
+    /// A stored policy as clients get it back: renamed users have their new ARNs, and deleted principals their ids. Otherwise, putting it again
+    /// could bind it to whoever has the old name by then.
+    pub fn with_current_principals(&self, text: &str, ids: &PrincipalIds) -> String {
+        let current = ids
+            .iter()
+            .map(|(arn, id)| (arn.clone(), self.current_arn(arn, id).unwrap_or_else(|| id.clone())));
+        let changed: PrincipalIds = current.filter(|(old, new)| old != new).collect();
+        let json = if changed.is_empty() { None } else { serde_json::from_str::<Value>(text).ok() };
+        let Some(mut json) = json else { return text.to_owned() };
+        for statement in json.get_mut("Statement").map(one_or_many).unwrap_or_default() {
+            for element in ["/Principal/AWS", "/NotPrincipal/AWS"] {
+                for name in statement.pointer_mut(element).map(one_or_many).unwrap_or_default() {
+                    if let Some(new) = name.as_str().and_then(|old| changed.get(old)) {
+                        *name = Value::String(new.clone());
+                    }
+                }
+            }
+        }
+        json.to_string()
+    }
+
+    /// The statements of a policy that have no effect. A policy that does not parse is one finding.
+    pub fn findings(&self, policy: Result<Policy, PolicyError>) -> Vec<Finding> {
+        match policy {
+            Ok(policy) => policy.findings(|who| self.missing(who)),
+            Err(error) => {
+                let problem = format!("it cannot be parsed: {error}");
+                vec![Finding { statement: "every statement".to_owned(), is_deny: true, problem }]
+            }
+        }
+    }
+
+    /// The findings in all inline, managed and trust policies, each with a description of its policy.
+    pub fn all_findings(&self) -> Vec<(String, Finding)> {
+        let mut all = Vec::new();
+        let mut check = |name: String, policy| {
+            all.extend(self.findings(policy).into_iter().map(|finding| (name.clone(), finding)));
+        };
+        let users = self.users().map(|user| ("user", user.name(), &user.rights));
+        let groups = self.groups().map(|group| ("group", group.name(), &group.rights));
+        let roles = self.roles().map(|role| ("role", role.name(), &role.rights));
+        for (kind, holder, Rights { inline, .. }) in users.chain(groups).chain(roles) {
+            for (name, text) in inline {
+                check(format!("policy {name} of {kind} {holder}"), Policy::of_identity(text));
+            }
+        }
+        for policy in self.own_policies() {
+            check(format!("managed policy {}", policy.name()), Policy::of_identity(policy.text()));
+        }
+        for role in self.roles() {
+            check(format!("trust policy of role {}", role.name()), role.trust_policy());
+        }
+        all
+    }
+}
+
+impl Role {
+    /// The parsed trust policy, bound to its principals.
+    pub fn trust_policy(&self) -> Result<Policy, PolicyError> {
+        Ok(Policy::of_trust(&self.trust)?.bound(&self.trust_ids))
+    }
+}
+
+pub(super) fn session_arn(role: &Role, session: &str) -> String {
+    format!("arn:aws:sts::{ACCOUNT}:assumed-role/{}/{session}", role.entity.name)
+}
+
+fn invalid(text: &str) -> PolicyError {
+    PolicyError(format!("Invalid principal in policy: {text}"))
+}
+
+fn one_or_many(value: &mut Value) -> &mut [Value] {
+    match value {
+        Value::Array(values) => values,
+        value => std::slice::from_mut(value),
+    }
+}

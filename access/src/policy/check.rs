@@ -1,0 +1,97 @@
+//! Finds statements that parse but can never apply. A `Deny` of that kind protects nothing.
+
+use super::Policy;
+use super::bucket::is_s3_action;
+use super::condition::Condition;
+use super::error::{Fault, PolicyError};
+use super::statement::Statement;
+use super::who::Who;
+use crate::condition_keys::{Availability, availability, is_of_provider, with_dependents};
+
+/// A statement that has no effect, entirely or for one of its principals.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Finding {
+    /// `statement "ReadOnly"`, or by its position: `statement 2`.
+    pub statement: String,
+    /// Whether its effect is `Deny`.
+    pub is_deny: bool,
+    /// Why it has no effect.
+    pub problem: String,
+}
+
+impl Policy {
+    /// Rejects the conditions that S3 rejects in a new bucket policy. Stored policies are not subject to this.
+    pub fn check_bucket_conditions(&self) -> Result<(), PolicyError> {
+        for statement in &self.statements {
+            for condition in &statement.conditions {
+                let key = &condition.key;
+                let text = match availability(key) {
+                    None => format!("Policy has an invalid condition key: {key}"),
+                    Some(Availability::BucketTag) => {
+                        format!(
+                            "Policy has an invalid condition key: {key}. Conditions on bucket tags are not supported"
+                        )
+                    }
+                    Some(Availability::Actions(_))
+                        if !statement.allows && never_holds(statement, condition) =>
+                    {
+                        format!(
+                            "Conditions do not apply to combination of actions and resources in statement: {key}"
+                        )
+                    }
+                    Some(_) => continue,
+                };
+                return Err(Fault::new(text).at(&statement.label).into());
+            }
+        }
+        Ok(())
+    }
+
+    /// `missing` explains why a principal matches nobody, if that is so.
+    pub(crate) fn findings(&self, missing: impl Fn(&Who) -> Option<String>) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for statement in &self.statements {
+            let principals = statement.who.iter().filter(|who| !who.is_negated).flat_map(|who| &who.list);
+            let conditions =
+                statement.conditions.iter().filter(|condition| never_holds(statement, condition));
+            let conditions = conditions.map(|condition| {
+                format!("no request for its actions has the condition key {}", condition.key)
+            });
+            let actions = (is_s3_only(statement) && !statement.actions.list.iter().any(is_s3_action))
+                .then(|| "none of its actions exists".to_owned());
+            findings.extend(principals.filter_map(&missing).chain(conditions).chain(actions).map(
+                |problem| Finding {
+                    statement: statement.label.to_string(),
+                    is_deny: !statement.allows,
+                    problem,
+                },
+            ));
+        }
+        findings
+    }
+}
+
+/// Whether a statement is only evaluated for S3 requests.
+fn is_s3_only(statement: &Statement) -> bool {
+    let actions = &statement.actions;
+    !actions.is_negated && actions.list.iter().all(|action| action.beginning().starts_with("s3:"))
+}
+
+/// Whether a condition needs a key that no request covered by the statement has.
+fn never_holds(statement: &Statement, condition: &Condition) -> bool {
+    let key = &*condition.key;
+    let is_bucket_policy = statement.who.is_some() && statement.resources.is_some();
+    let is_s3_only = is_bucket_policy || is_s3_only(statement);
+    let is_absent = match availability(key) {
+        Some(Availability::General) => false,
+        Some(Availability::Actions(actions)) => {
+            !with_dependents(actions).any(|action| statement.has_action(action))
+        }
+        Some(Availability::Absent) => true,
+        // IAM and STS supply the tags of users and roles.
+        Some(Availability::BucketTag) => is_s3_only || key.starts_with("s3:"),
+        // IAM, STS and identity providers have keys of their own.
+        None => is_s3_only || !(is_of_provider(key) || key.starts_with("iam:") || key.starts_with("sts:")),
+    };
+    is_absent && !condition.holds_without_key()
+}

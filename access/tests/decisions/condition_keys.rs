@@ -1,0 +1,123 @@
+//! The table of condition keys against Amazon's documentation, and the validation that rests on it.
+
+use crate::scene::{Scene, context, document, user};
+use tenfour_access::condition_keys::{Availability, applies_to, availability, with_dependents};
+use tenfour_access::{Policy, Principal};
+
+/// Keys that Amazon lists for an action that exists here, for features that do not.
+const UNSUPPORTED: [&str; 14] = [
+    "aws:ResourceTag/team",
+    "s3:AccessGrantsInstanceArn",
+    "s3:AccessPointNetworkOrigin",
+    "s3:AccessPointTag/team",
+    "s3:BucketTag/team",
+    "s3:DataAccessPointAccount",
+    "s3:DataAccessPointArn",
+    "s3:InventoryAccessibleOptionalFields",
+    "s3:isReplicationPauseRequest",
+    "s3:object-lock-event-hold",
+    "s3:object-lock-event-hold-duration-days",
+    "s3:x-amz-bucket-namespace",
+    "s3:x-amz-object-annotation-directive",
+    "s3:x-amz-object-if-match",
+];
+
+#[test]
+fn every_documented_key_is_known_and_available_for_its_actions() {
+    let lines: Vec<&str> =
+        include_str!("amazon_condition_keys.txt").lines().filter(|line| !line.starts_with('#')).collect();
+    assert!(lines.len() > 100);
+    for line in lines {
+        let mut words = line.split(' ');
+        let key = words.next().unwrap();
+        let known = availability(key).unwrap_or_else(|| panic!("{key} is unknown"));
+        for action in words {
+            let is_supplied = match known {
+                Availability::General => true,
+                Availability::Actions(actions) => with_dependents(actions).any(|known| known[3..] == *action),
+                Availability::Absent | Availability::BucketTag => false,
+            };
+            assert_eq!(is_supplied, !UNSUPPORTED.contains(&key), "{key} for {action}");
+        }
+    }
+}
+
+#[test]
+fn headers_that_an_operation_ignores_are_not_condition_keys() {
+    assert!(applies_to("s3:x-amz-acl", "s3:PutObject") && applies_to("aws:referer", "s3:GetObject"));
+    for key in [
+        "s3:x-amz-server-side-encryption-aws-kms-key-id",
+        "s3:prefix",
+        "s3:requestobjecttag/a",
+        "s3:versionid",
+    ] {
+        assert!(!applies_to(key, "s3:GetObject"), "{key}");
+    }
+}
+
+fn bucket_policy(effect: &str, action: &str, condition: &str) -> Policy {
+    let statement = format!(
+        r#"{{"Effect": "{effect}", "Principal": "*", "Action": "{action}", "Resource": "arn:aws:s3:::data/*", "Condition": {condition}}}"#
+    );
+    Policy::of_bucket(&document(&statement), "data").unwrap()
+}
+
+#[test]
+fn new_bucket_policies_need_known_keys_that_fit_their_actions() {
+    for (action, key, is_valid) in [
+        ("s3:GetObject", "AWS:SOURCEVPCE", true),
+        ("s3:GetObject", "aws:PrincipalTag/team", true),
+        ("s3:GetObject", "id.example:8443/realm/:sub", true),
+        ("s3:*", "s3:ExistingObjectTag/class", true),
+        ("s3:PutObjectTagging", "s3:x-amz-acl", true),
+        ("s3:GetObject", "aws:SourceIpp", false),
+        ("s3:GetObject", "aws:PrincipalTag", false),
+        ("s3:GetObject", "s3:sub", false),
+        ("s3:GetObject", "id.example:groups", false),
+        ("s3:GetObject", "aws:ResourceTag/team", false),
+        ("s3:GetObject", "s3:prefix", false),
+        ("s3:DeleteObject", "s3:ExistingObjectTag/class", false),
+    ] {
+        let policy = bucket_policy("Deny", action, &format!(r#"{{"StringEquals": {{"{key}": "a"}}}}"#));
+        assert_eq!(policy.check_bucket_conditions().is_ok(), is_valid, "{action} {key}");
+    }
+}
+
+#[test]
+fn a_value_that_any_caller_can_present_does_not_make_a_policy_private() {
+    for (condition, is_public) in [
+        (r#"{"StringEquals": {"s3:x-amz-server-side-encryption-aws-kms-key-id": "default"}}"#, true),
+        (r#"{"StringEquals": {"aws:userid": ["AIDAalice", "anonymous"]}}"#, true),
+        (r#"{"StringEqualsIgnoreCase": {"aws:PrincipalAccount": "ANONYMOUS"}}"#, true),
+        (r#"{"StringEquals": {"aws:userid": "AIDAalice"}}"#, false),
+        (r#"{"StringEquals": {"aws:PrincipalAccount": "000000000000"}}"#, false),
+    ] {
+        assert_eq!(bucket_policy("Allow", "s3:*", condition).is_public(), is_public, "{condition}");
+    }
+}
+
+#[test]
+fn an_issuer_may_be_spelled_with_its_trailing_slash() {
+    let provider = "arn:aws:iam::000000000000:oidc-provider/id.example";
+    for slash in ["", "/"] {
+        let trust = format!(
+            r#"{{"Effect": "Allow", "Principal": {{"Federated": "{provider}{slash}"}}, "Action": "sts:AssumeRoleWithWebIdentity",
+                "Condition": {{"StringNotEquals": {{"id.example{slash}:sub": "mallory"}}}}}}"#
+        );
+        let may_assume = |subject| {
+            let (token, claims) =
+                (Principal::federated(provider, subject), context(&[("id.example:sub", subject)]));
+            let scene = Scene { bucket: &trust, ..Scene::default() };
+            scene
+                .decide(&token, "sts:AssumeRoleWithWebIdentity", "arn:aws:iam::000000000000:role/r", &claims)
+                .is_allowed
+        };
+        assert!(may_assume("alice") && !may_assume("mallory"), "{slash:?}");
+        let home = format!(
+            r#"{{"Effect": "Allow", "Action": "*", "Resource": "arn:aws:s3:::data/${{id.example{slash}:sub}}"}}"#
+        );
+        let claims = context(&[("id.example:sub", "a")]);
+        let scene = Scene { identity: &home, ..Scene::default() };
+        assert!(scene.decide(&user("alice"), "s3:GetObject", "arn:aws:s3:::data/a", &claims).is_allowed);
+    }
+}

@@ -1,0 +1,280 @@
+//! Properties of the decision over generated policies, principals and sessions. Identities come from a [`Directory`], as in a gateway.
+
+use proptest::prelude::*;
+use proptest::sample::select;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use tenfour_access::session::SessionOf;
+use tenfour_access::{
+    Context, Credential, Directory, Identity, Named, Policy, Principal, Request, Rules, Session, decide,
+};
+
+const USER: &str = "arn:aws:iam::000000000000:user/alice";
+const ROLE: &str = "arn:aws:iam::000000000000:role/reader";
+const FEDERATED: &str = "arn:aws:sts::000000000000:federated-user/guest";
+const ROLE_SESSION: &str = "arn:aws:sts::000000000000:assumed-role/reader/job";
+const KMS_KEY: &str = "s3:x-amz-server-side-encryption-aws-kms-key-id";
+
+/// The policies in force, and one request. The user and the role have the same policies.
+#[derive(Clone, Debug)]
+struct Case {
+    identity: Vec<Value>,
+    boundary: Vec<Value>,
+    session: Vec<Value>,
+    bucket: Vec<Value>,
+    is_bound: bool,
+    user_owns_bucket: bool,
+    action: &'static str,
+    resource: &'static str,
+    headers: Vec<(&'static str, &'static str)>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Caller {
+    Anonymous,
+    User,
+    SessionToken,
+    Federated,
+    FederatedByRoot,
+    /// A session of the role that has no session policy.
+    Role,
+    RoleSession,
+}
+
+fn text(statements: &[Value]) -> Option<String> {
+    (!statements.is_empty()).then(|| json!({"Version": "2012-10-17", "Statement": statements}).to_string())
+}
+
+impl Case {
+    fn directory(&self) -> Directory {
+        let inline: BTreeMap<_, _> = text(&self.identity).map(|text| ("p", text)).into_iter().collect();
+        let boundary = text(&self.boundary).map(|_| "arn:aws:iam::000000000000:policy/limit");
+        let holder = |name: &str, id: &str, keys: Value| {
+            json!({
+                "entity": {"name": name, "id": id, "tags": {"team": "red"}},
+                "rights": {"inline": inline}, "boundary": boundary, "keys": keys, "owner": "KEY",
+            })
+        };
+        let limit = json!({"entity": {"name": "limit"}, "default": 1, "versions": {"1": {"text": text(&self.boundary).unwrap_or_default()}}});
+        let documents = [
+            ("user/alice", holder("alice", "AIDA1", json!({"KEY": 0}))),
+            ("role/reader", holder("reader", "AROA1", json!({}))),
+            ("policy/limit", limit),
+        ];
+        let documents =
+            documents.into_iter().map(|(name, json)| (name.to_owned(), json.to_string())).collect();
+        let key =
+            |access_key, is_root| Credential { access_key, display_name: "alice", is_enabled: true, is_root };
+        Directory::read([key("KEY", false), key("ROOT", true)].into_iter(), &documents)
+    }
+
+    fn identity(&self, directory: &Directory, caller: Caller) -> Identity {
+        let federated = |key: &str| SessionOf::Federated {
+            access_key: key.into(),
+            secret_digest: String::new(),
+            name: "guest".into(),
+        };
+        let role = SessionOf::Role { role: "reader".into(), id: "AROA1".into(), name: "job".into() };
+        let (of, policy) = match caller {
+            Caller::Anonymous => {
+                let principal = Principal::anonymous();
+                return Identity {
+                    principal,
+                    policies: Vec::new(),
+                    boundary: None,
+                    session: Vec::new(),
+                    owner: None,
+                };
+            }
+            Caller::User => return (*directory.of_key("KEY").unwrap()).clone(),
+            Caller::SessionToken => {
+                (SessionOf::User { access_key: "KEY".into(), secret_digest: String::new() }, None)
+            }
+            Caller::Federated => (federated("KEY"), text(&self.session)),
+            Caller::FederatedByRoot => (federated("ROOT"), text(&self.session)),
+            Caller::Role => (role, None),
+            Caller::RoleSession => (role, text(&self.session)),
+        };
+        let policies = policy.into_iter().collect();
+        let session = Session {
+            access_key: "ASIA".into(),
+            of,
+            policies,
+            context: Vec::new(),
+            issued_s: 0,
+            expires_s: 1,
+        };
+        (*directory.of_session(&session).unwrap()).clone()
+    }
+
+    /// With public access blocked.
+    fn allows(&self, caller: Caller) -> bool {
+        let directory = self.directory();
+        let identity = self.identity(&directory, caller);
+        let bucket = text(&self.bucket).map(|text| {
+            let policy = Policy::of_resource(&text).unwrap();
+            let ids = if self.is_bound { directory.bind(&policy).unwrap() } else { BTreeMap::new() };
+            Named { name: "the bucket policy".to_owned(), policy: policy.bound(&ids) }
+        });
+        let mut context = Context::default();
+        context.add("aws:SourceIp", "203.0.113.7");
+        for (key, value) in &self.headers {
+            context.add(key, *value);
+        }
+        for (name, value) in directory.tags_of(&identity.principal).into_iter().flatten() {
+            context.add(&format!("aws:PrincipalTag/{name}"), value.clone());
+        }
+        let rules = Rules {
+            identity: &identity.policies,
+            boundary: identity.boundary.as_deref(),
+            session: &identity.session,
+            resource: bucket.as_ref(),
+            owns: self.user_owns_bucket && identity.owner.as_deref() == Some("KEY"),
+            granted: None,
+            restricts_public: true,
+        };
+        let request = Request {
+            principal: &identity.principal,
+            action: self.action,
+            resource: self.resource,
+            context: &context,
+        };
+        decide(&rules, &request).is_allowed
+    }
+
+    /// Without the bucket policy's grants to these principals.
+    fn without_grants_to(&self, principals: &[&str]) -> Self {
+        let mut case = self.clone();
+        let is_named =
+            |statement: &Value| principals.iter().any(|name| statement["Principal"]["AWS"] == *name);
+        case.bucket.retain(|statement| statement["Effect"] == "Deny" || !is_named(statement));
+        case
+    }
+}
+
+fn condition() -> impl Strategy<Value = Value> {
+    let pairs = vec![
+        ("aws:username", "alice"),
+        ("aws:userid", "AIDA1"),
+        ("aws:userid", "anonymous"),
+        ("aws:userid", "000000000000:guest"),
+        ("aws:PrincipalArn", USER),
+        ("aws:PrincipalArn", FEDERATED),
+        ("aws:PrincipalAccount", "anonymous"),
+        ("aws:PrincipalAccount", "000000000000"),
+        ("aws:PrincipalType", "User"),
+        ("aws:PrincipalTag/team", "red"),
+        ("aws:SourceVpce", "vpce-1"),
+        ("aws:Referer", "a"),
+        (KMS_KEY, "a"),
+    ];
+    let operators = vec![
+        "StringEquals",
+        "StringLike",
+        "StringNotEquals",
+        "StringEqualsIfExists",
+        "ForAllValues:StringEquals",
+        "ForAnyValue:StringEquals",
+    ];
+    let string = (select(operators), select(pairs))
+        .prop_map(|(operator, (key, value))| json!({operator: {key: value}}));
+    // No narrow network contains the caller: a policy that is limited to its network is not public, on Amazon as here.
+    let address =
+        (select(vec!["IpAddress", "NotIpAddress"]), select(vec!["0.0.0.0/0", "128.0.0.0/1", "10.0.0.0/8"]))
+            .prop_map(|(operator, network)| json!({operator: {"aws:SourceIp": network}}));
+    prop_oneof![4 => Just(json!({})), 5 => string, 1 => address]
+}
+
+fn statement(deny_share: f64, has_principal: bool) -> impl Strategy<Value = Value> {
+    let arns =
+        ["*", "*", "000000000000", USER, ROLE, FEDERATED, ROLE_SESSION].map(|name| json!({"AWS": name}));
+    let principals = [&arns[..], &[json!({"CanonicalUser": "KEY"})]].concat();
+    let actions = select(vec!["s3:*", "s3:*", "s3:GetObject", "s3:PutObject"]);
+    let resources =
+        select(vec!["arn:aws:s3:::data/*", "arn:aws:s3:::data/*", "arn:aws:s3:::data/${aws:username}/*"]);
+    (
+        prop::bool::weighted(deny_share),
+        prop::bool::weighted(0.2),
+        select(principals),
+        actions,
+        resources,
+        condition(),
+    )
+        .prop_map(move |(is_deny, is_negated, principal, action, resource, condition)| {
+            let effect = if is_deny { "Deny" } else { "Allow" };
+            let mut statement =
+                json!({"Effect": effect, "Action": action, "Resource": resource, "Condition": condition});
+            if has_principal {
+                statement[if is_deny && is_negated { "NotPrincipal" } else { "Principal" }] = principal;
+            }
+            statement
+        })
+}
+
+prop_compose! {
+    fn case()(
+        identity in prop::collection::vec(statement(0.2, false), 0..3),
+        boundary in prop::collection::vec(statement(0.2, false), 0..2),
+        session in prop::collection::vec(statement(0.2, false), 0..3),
+        bucket in prop::collection::vec(statement(0.25, true), 0..4),
+        is_bound in any::<bool>(),
+        user_owns_bucket in prop::bool::weighted(0.2),
+        action in select(vec!["s3:GetObject", "s3:PutObject"]),
+        resource in select(vec!["arn:aws:s3:::data/alice/a", "arn:aws:s3:::data/b"]),
+        headers in prop::sample::subsequence(vec![("aws:Referer", "a"), (KMS_KEY, "a")], 0..=2),
+    ) -> Case {
+        Case { identity, boundary, session, bucket, is_bound, user_owns_bucket, action, resource, headers }
+    }
+}
+
+fn caller() -> impl Strategy<Value = Caller> {
+    use Caller::{Anonymous, Federated, FederatedByRoot, Role, RoleSession, SessionToken, User};
+    select(vec![Anonymous, User, SessionToken, Federated, FederatedByRoot, Role, RoleSession])
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
+
+    /// The one exception is a bucket policy that grants something to a federated user by its own ARN.
+    #[test]
+    fn a_session_never_has_more_rights_than_its_user_or_role(case in case()) {
+        prop_assert_eq!(case.allows(Caller::SessionToken), case.allows(Caller::User));
+        prop_assert!(!case.allows(Caller::RoleSession) || case.allows(Caller::Role));
+        let case = case.without_grants_to(&[FEDERATED]);
+        prop_assert!(!case.allows(Caller::Federated) || case.allows(Caller::User));
+    }
+
+    #[test]
+    fn grants_to_a_user_or_role_do_not_lift_the_session_policy(case in case()) {
+        let mut case = case.without_grants_to(&["*", FEDERATED, ROLE_SESSION]);
+        case.session = vec![json!({"Effect": "Allow", "Action": "s3:*", "Resource": "arn:aws:s3:::data/shared/*"})];
+        for caller in [Caller::Federated, Caller::FederatedByRoot, Caller::RoleSession] {
+            prop_assert!(!case.allows(caller), "{:?}", caller);
+        }
+    }
+
+    #[test]
+    fn an_unsigned_request_never_succeeds_while_public_access_is_blocked(case in case()) {
+        prop_assert!(!case.allows(Caller::Anonymous));
+    }
+
+    #[test]
+    fn adding_a_deny_never_allows_anything(
+        case in case(), caller in caller(), place in 0..4, plain in statement(1.0, false), with_principal in statement(1.0, true),
+    ) {
+        let mut stricter = case.clone();
+        match place {
+            0 => stricter.identity.push(plain),
+            1 => stricter.boundary.push(plain),
+            2 => stricter.session.push(plain),
+            _ => stricter.bucket.push(with_principal),
+        }
+        prop_assert!(!stricter.allows(caller) || case.allows(caller));
+    }
+
+    #[test]
+    fn a_deny_for_a_federated_user_holds_whoever_issued_it(mut case in case()) {
+        case.bucket.push(json!({"Effect": "Deny", "Principal": {"AWS": FEDERATED}, "Action": "s3:*", "Resource": "*"}));
+        prop_assert!(!case.allows(Caller::Federated) && !case.allows(Caller::FederatedByRoot));
+    }
+}

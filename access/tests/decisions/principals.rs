@@ -1,0 +1,125 @@
+//! Principals are bound to ids when a policy is stored, and statements that can never apply are found.
+
+use crate::scene::document;
+use std::collections::BTreeMap;
+use tenfour_access::directory::Holder;
+use tenfour_access::{Context, Directory, Named, Policy, Request, Rules, decide};
+
+const IAM: &str = "arn:aws:iam::000000000000";
+
+/// One user, and the role `Reader`.
+fn directory(name: &str, path: &str, id: &str) -> Directory {
+    let entity = |name: &str, path: &str, id: &str| {
+        format!(r#"{{"entity": {{"name": "{name}", "path": "{path}", "id": "{id}"}}}}"#)
+    };
+    let documents = BTreeMap::from([
+        (format!("user/{}", name.to_lowercase()), entity(name, path, id)),
+        ("role/reader".to_owned(), entity("Reader", "/jobs/", &format!("AROA{id}"))),
+    ]);
+    Directory::read(std::iter::empty(), &documents)
+}
+
+fn deny(principal: &str) -> String {
+    document(&format!(
+        r#"{{"Effect": "Deny", "Principal": {principal}, "Action": "s3:*", "Resource": "arn:aws:s3:::data/*"}}"#
+    ))
+}
+
+fn deny_arn(arn: &str) -> String {
+    deny(&format!(r#"{{"AWS": "{arn}"}}"#))
+}
+
+fn is_denied(policy: &Policy, directory: &Directory, holder: Holder<'_>) -> bool {
+    let named = Named { name: "the policy".to_owned(), policy: policy.clone() };
+    let rules = Rules { resource: Some(&named), owns: true, ..Rules::default() };
+    let principal = &directory.identity(holder).unwrap().principal;
+    let request = Request {
+        principal,
+        action: "s3:GetObject",
+        resource: "arn:aws:s3:::data/a",
+        context: &Context::default(),
+    };
+    !decide(&rules, &request).is_allowed
+}
+
+#[test]
+fn a_principal_must_be_spelled_exactly() {
+    let directory = directory("Alice", "/staff/", "1");
+    let is_valid = |text: &str| directory.bind_bucket_policy(&Policy::of_resource(text).unwrap()).is_ok();
+    for (arn, expected) in [
+        ("arn:aws:iam::000000000000:user/staff/Alice", true),
+        ("arn:aws:iam::000000000000:role/jobs/Reader", true),
+        ("arn:aws:sts::000000000000:assumed-role/Reader/job", true),
+        ("arn:aws:sts::000000000000:federated-user/guest", true),
+        ("arn:aws:iam::000000000000:user/Alice", false),
+        ("arn:aws:iam::000000000000:user/staff/alice", false),
+        ("arn:aws:iam::000000000000:role/Reader", false),
+        ("arn:aws:sts::000000000000:assumed-role/reader/job", false),
+        ("arn:aws:sts::000000000000:federated-user/a/guest", false),
+        ("arn:aws-cn:iam::000000000000:user/staff/Alice", false),
+        ("arn:aws:iam::111122223333:user/staff/Alice", false),
+    ] {
+        assert_eq!(is_valid(&deny_arn(arn)), expected, "{arn}");
+    }
+    assert!(!is_valid(&deny(r#"{"CanonicalUser": "nobody"}"#)));
+}
+
+#[test]
+fn a_bound_policy_follows_a_renamed_user_and_not_a_reused_name() {
+    let (before, renamed, recreated) =
+        (directory("Alice", "/", "1"), directory("Carol", "/hr/", "1"), directory("Alice", "/", "2"));
+    let text = deny_arn(&format!("{IAM}:user/Alice"));
+    let policy = Policy::of_resource(&text).unwrap();
+    let ids = before.bind(&policy).unwrap();
+    let policy = policy.bound(&ids);
+    assert!(
+        is_denied(&policy, &before, Holder::User("Alice"))
+            && !is_denied(&policy, &before, Holder::Role("Reader"))
+    );
+    assert!(is_denied(&policy, &renamed, Holder::User("Carol")));
+    assert!(!is_denied(&policy, &recreated, Holder::User("Alice")));
+    assert_eq!(before.with_current_principals(&text, &ids), text);
+    assert!(renamed.with_current_principals(&text, &ids).contains(":user/hr/Carol"));
+    assert!(!recreated.with_current_principals(&text, &ids).contains("Alice"));
+    assert_eq!([&renamed, &recreated].map(|directory| directory.findings(Ok(policy.clone())).len()), [0, 1]);
+
+    for arn in [
+        "arn:aws:iam::000000000000:role/jobs/Reader",
+        "arn:aws:sts::000000000000:assumed-role/Reader/session",
+    ] {
+        let policy = Policy::of_resource(&deny_arn(arn)).unwrap();
+        let policy = policy.clone().bound(&before.bind(&policy).unwrap());
+        assert!(is_denied(&policy, &before, Holder::Role("Reader")), "{arn}");
+        assert!(!is_denied(&policy, &recreated, Holder::Role("Reader")), "{arn}");
+    }
+}
+
+#[test]
+fn statements_that_can_never_apply_are_found() {
+    let directory = directory("Alice", "/staff/", "1");
+    for (principal, expected) in [
+        (r#"{"AWS": "arn:aws:iam::000000000000:user/staff/Alice"}"#, 0),
+        (r#"{"Service": "logging.s3.amazonaws.com"}"#, 0),
+        (r#"{"AWS": ["arn:aws:iam::000000000000:user/Alice", "111122223333"]}"#, 2),
+        (r#"{"Service": "cloudtrail.amazonaws.com"}"#, 1),
+        (r#"{"Federated": "id.example"}"#, 1),
+    ] {
+        assert_eq!(directory.findings(Policy::of_resource(&deny(principal))).len(), expected, "{principal}");
+    }
+    for (action, condition, expected) in [
+        ("s3:*", r#"{"Bool": {"aws:ViaAWSService": "false"}}"#, 0),
+        ("s3:*", r#"{"StringNotEquals": {"aws:SourceVpce": "vpce-1"}}"#, 0),
+        ("*", r#"{"StringEquals": {"aws:ResourceTag/team": "a", "iam:PolicyARN": "b"}}"#, 0),
+        ("s3:ListAllMyBuckets", "{}", 0),
+        ("s3:*", r#"{"StringEquals": {"aws:SourceVpce": "vpce-1"}}"#, 1),
+        ("*", r#"{"IpAddress": {"aws:SourceAddress": "10.0.0.0/8"}}"#, 1),
+        ("s3:*", r#"{"StringEquals": {"aws:ResourceTag/team": "a"}}"#, 1),
+        ("s3:DeleteObject", r#"{"Null": {"s3:ExistingObjectTag/keep": "false"}}"#, 1),
+        ("s3:GetObjekt", "{}", 1),
+    ] {
+        let text = document(&format!(
+            r#"{{"Effect": "Deny", "Action": "{action}", "Resource": "*", "Condition": {condition}}}"#
+        ));
+        assert_eq!(directory.findings(Policy::of_identity(&text)).len(), expected, "{action} {condition}");
+    }
+}

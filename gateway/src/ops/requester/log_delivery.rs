@@ -1,0 +1,55 @@
+//! What a bucket's policy and ACL say about access logs that are written into it.
+
+use super::base_context;
+use super::laws::Laws;
+use crate::acls;
+use crate::ops::actions::PUT_OBJECT;
+use crate::ops::facts;
+use tenfour_access::acl::Of;
+use tenfour_access::{ACCOUNT, Principal, Request, matching};
+use tenfour_metadata::api::{Bucket, Config};
+use tenfour_types::{BucketName, ObjectKey};
+
+/// Whether a bucket accepts a log object from the service `logging.s3.amazonaws.com`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LogDelivery {
+    /// Its policy or ACL allows the service to write it.
+    Granted,
+    /// Its policy denies that, or cannot be parsed.
+    Denied,
+    /// Neither.
+    Unspecified,
+}
+
+impl LogDelivery {
+    /// For the object `key` in `target`, with logs of `source`.
+    pub fn of(config: &Config, source: &BucketName, target: &Bucket, key: &ObjectKey) -> Self {
+        let settings = config.settings_of(target.id);
+        let laws = Laws::of(&target.name, &settings);
+        if laws.as_ref().is_some_and(|laws| laws.policy.is_none()) {
+            return Self::Denied;
+        }
+        let mut context = base_context();
+        context.add("aws:SourceArn", format!("arn:aws:s3:::{source}"));
+        context.add("aws:SourceAccount", ACCOUNT);
+        context.add("aws:SecureTransport", "true");
+        context.add("s3:x-amz-acl", "bucket-owner-full-control");
+        for (name, value) in facts::of_creation("PutObject") {
+            context.add(&name, value);
+        }
+        let principal = Principal::log_delivery();
+        let resource = format!("arn:aws:s3:::{}/{}", target.name, key.as_str());
+        let request =
+            Request { principal: &principal, action: PUT_OBJECT, resource: &resource, context: &context };
+        let matched = matching(laws.as_ref().and_then(|laws| laws.policy.as_ref()), &request);
+        let grant =
+            acls::of_bucket(target, &settings).allows(Of::Bucket, (&principal, None), PUT_OBJECT, true);
+        if matched.iter().any(|statement| !statement.allows) {
+            Self::Denied
+        } else if grant.is_some() || !matched.is_empty() {
+            Self::Granted
+        } else {
+            Self::Unspecified
+        }
+    }
+}

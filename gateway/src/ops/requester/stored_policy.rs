@@ -1,0 +1,47 @@
+//! The stored form of a bucket policy: its text, then a NUL and a JSON object with the ids of its principals.
+//!
+//! Both are in one document so that they change atomically. A NUL cannot occur in the text, which is JSON.
+
+use tenfour_access::policy::PrincipalIds;
+use tenfour_access::{Policy, PolicyError};
+use tenfour_metadata::api::cluster::BucketSettings;
+use tenfour_types::Level;
+
+/// The document with a bucket's policy.
+pub const POLICY: &str = "policy";
+
+/// Gateways of earlier levels cannot parse a policy with ids.
+const PRINCIPAL_IDS: Level = Level(4);
+
+/// A bucket policy and the ids that it is bound to.
+pub struct StoredPolicy<'a> {
+    /// As the client sent it.
+    pub text: &'a str,
+    /// Empty if the policy was stored before level 4: its principals are then matched by ARN.
+    pub ids: PrincipalIds,
+}
+
+impl<'a> StoredPolicy<'a> {
+    /// The policy of a bucket, if it has one.
+    pub fn of(settings: &'a BucketSettings) -> Option<Self> {
+        let document = settings.documents.get(POLICY)?;
+        let bound =
+            document.split_once('\0').and_then(|(text, ids)| Some((text, serde_json::from_str(ids).ok()?)));
+        // Ids that cannot be parsed stay in the text, so that the whole policy fails to parse and denies access.
+        let (text, ids) = bound.unwrap_or((document.as_str(), PrincipalIds::new()));
+        Some(Self { text, ids })
+    }
+
+    /// The document to store in a cluster at this level.
+    pub fn document(&self, level: Level) -> String {
+        if self.ids.is_empty() || level < PRINCIPAL_IDS {
+            return self.text.to_owned();
+        }
+        format!("{}\0{}", self.text, serde_json::json!(self.ids))
+    }
+
+    /// Parses it without the checks for new policies: another release may have stored it.
+    pub fn parse(&self) -> Result<Policy, PolicyError> {
+        Ok(Policy::of_resource(self.text)?.bound(&self.ids))
+    }
+}
