@@ -13,6 +13,7 @@ mod indexes;
 mod keys;
 mod names;
 mod policies;
+mod principals;
 mod rights;
 mod roles;
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use super::refusal::Refusal;
 use super::requester::Wants;
 use super::retention::{bypassing, has_just_ended};
-use super::{Backend, OpError, actions, facts, now_ms};
+use super::{Backend, OpError, actions, facts, now_ms, reading};
 use crate::transfer::OpenBucket;
 use futures::StreamExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -79,7 +79,8 @@ pub struct Deleted {
 /// Removes an object or a version; succeeds when there is none, unless the conditions want one.
 pub async fn one<B: Backend>(backend: &B, wants: &Wants, deletion: &Deletion) -> Result<Deleted, OpError> {
     let deleted_ms = now_ms();
-    let (wants, bypass_governance) = bypassing(backend, wants, deletion.bypass_governance);
+    let wants = reading::conditional(backend, wants, &deletion.key, &deletion.conditions.object).await?;
+    let (wants, bypass_governance) = bypassing(backend, &wants, deletion.bypass_governance);
     let deletion = Deletion { bypass_governance, ..deletion.clone() };
     // Of the bucket by which the command was authorised last.
     let has_versions = AtomicBool::new(false);
@@ -114,7 +115,9 @@ pub async fn many<B: Backend>(
             VersionRef::Id(id) => id.to_string(),
         });
         let wants = wants.logged_separately(version.as_deref()).asking(actions, Some(deletion.key.as_str()));
-        let wants = wants.knowing(facts::of_version(version.as_deref()));
+        let known =
+            [facts::of_version(version.as_deref()), facts::of_precondition(&deletion.conditions.object)];
+        let wants = wants.replacing(&["s3:if-match"], known.concat());
         let backend = backend.clone();
         async move {
             let outcome = one(&backend, &wants, &deletion).await;

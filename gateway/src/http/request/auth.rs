@@ -88,14 +88,16 @@ impl<B: Backend> S3Access for AccessCheck<B> {
         let wants = match actions::of(operation, version.is_some()) {
             Some(actions) if *actions == [actions::PUT_OBJECT] => {
                 let wants = wants.asking(&[actions, &actions::of_headers(header)].concat(), key);
-                let wants = wants.knowing(facts::of_creation(operation));
-                match (key, parameter("uploadId")) {
-                    (Some(key), Some(id)) => upload::knowing(&self.backend, wants, key, &id).await,
-                    _ => wants,
-                }
+                wants.knowing(facts::of_creation(operation))
             }
             Some(actions) => wants.asking(actions, key),
             None => wants,
+        };
+        let wants = match (key, parameter("uploadId")) {
+            (Some(key), Some(id)) if actions::is_of_upload(operation) => {
+                upload::knowing(&self.backend, wants, key, &id).await
+            }
+            _ => wants,
         };
         let key = key.and_then(|key| ObjectKey::new(key).ok());
         let version = version.and_then(|version| version.parse().ok());

@@ -1,5 +1,6 @@
 //! Authentication of browser forms: a SigV4 or SigV2 signature of the policy, or none.
 
+use super::auth::told::of_form_signature;
 use super::form::Fields;
 use super::normalize::dates;
 use super::signature::{Rules, SigV2};
@@ -21,7 +22,8 @@ const AGE_MAX: Duration = Duration::days(7);
 /// Returns the signer of a form, or the anonymous requester. Signatures are compared in constant time.
 pub async fn verify(fields: &Fields, users: &impl S3Auth, rules: &Rules) -> Result<Requester, Refusal> {
     let has_any = |names: &[&str]| names.iter().any(|name| fields.contains_key(*name));
-    let (access_key, secret_key, is_valid) = if has_any(&["x-amz-signature", "x-amz-credential"]) {
+    let is_v4 = has_any(&["x-amz-signature", "x-amz-credential"]);
+    let (access_key, secret_key, is_valid) = if is_v4 {
         let signature = hex::decode(required(fields, "x-amz-signature")?.trim()).unwrap_or_default();
         let policy = required(fields, "policy")?;
         let (access_key, scope) = credential(fields, rules)?;
@@ -50,7 +52,8 @@ pub async fn verify(fields: &Fields, users: &impl S3Auth, rules: &Rules) -> Resu
             "The signature does not match the policy of this form. Check your secret key and signing method.";
         return Err(errors::refusal(S3ErrorCode::SignatureDoesNotMatch, text));
     }
-    Ok(Requester::new(access_key, secret_key.expose()))
+    let facts = of_form_signature(!is_v4, fields.get("x-amz-date").map(String::as_str));
+    Ok(Requester::new(access_key, secret_key.expose()).knowing(facts))
 }
 
 /// The value of a field that the form must have.
