@@ -199,6 +199,8 @@ pub async fn conditional<B: Backend>(
     if !matches!(precondition, Precondition::Match(_)) {
         return Ok(wants.clone());
     }
+    // The audit log names a request by the action that is decided first.
+    wants.bucket_now(backend).await?;
     let read = admitted(backend, wants.asking(&[GET_OBJECT], Some(key.as_str())), Some(key), None).await?;
     // The commit is authorized again, and cannot look the object up if a newer policy depends on its tags.
     Ok(wants.requiring(read.seeing(read.seen().cloned())))
