@@ -2,6 +2,7 @@
 
 use crate::connect::{ClusterArguments, connect};
 use crate::report::disks::disks_out;
+use crate::report::gateways::leases;
 use crate::report::model::{Budget, Health};
 use crate::report::repair;
 use crate::report::space::{SpaceUsage, object_bytes_left};
@@ -35,7 +36,7 @@ pub struct Required {
     pub disks: Option<usize>,
 }
 
-/// Fails unless the cluster survives these losses, and that of a metadata replica.
+/// Fails unless the cluster survives these losses, and that of a metadata replica, and accepts writes.
 pub async fn run(which: &ClusterArguments, required: Required) -> Result<()> {
     match collect(which).await.and_then(|health| judge(&health, required)) {
         Ok(told) => {
@@ -90,6 +91,13 @@ fn judge(health: &Health, required: Required) -> Result<String> {
         Some(0) => faults.push("no other metadata replica may be lost".to_owned()),
         Some(_) => {}
     }
+    let status = &health.status;
+    if SpaceUsage::of_cluster(status).fullest.is_some() && object_bytes_left(status).all == 0 {
+        faults.push("disks are full, and PUTs are rejected".to_owned());
+    }
+    if leases(status).next().is_some() && leases(status).all(|gateway| gateway.is_silent()) {
+        faults.push("no gateway responds".to_owned());
+    }
     let damage = damage(health);
     if !faults.is_empty() {
         bail!("{}{damage}", faults.join("; "));
@@ -123,9 +131,6 @@ fn damage(health: &Health) -> String {
     if shards_left > 0 {
         damage += &format!("; {shards_left} shards are still to be made anew");
     }
-    if SpaceUsage::of_cluster(status).fullest.is_some() && object_bytes_left(status).all == 0 {
-        damage += "; disks are full, and PUTs are rejected";
-    }
     damage
 }
 
@@ -139,7 +144,7 @@ mod tests {
     use tenfour_metadata::{GroupStatus, MetadataStatus, ReplicaStatus};
     use tenfour_placement::{ClusterMap, Node, Target, TargetState, plan};
     use tenfour_types::shard_service::TargetStatus;
-    use tenfour_types::{MetaGroupId, TargetId};
+    use tenfour_types::{LeaseId, MetaGroupId, TargetId};
 
     /// Disks are dealt out to the nodes in turn; the first `down` nodes are down.
     fn status(nodes: u32, disks: u32, down: u32) -> ClusterStatus {
@@ -228,6 +233,25 @@ mod tests {
         let expected =
             "only 1 more nodes may be lost, not 2; down: n1; not heard of since the check began: n2, n3";
         assert_eq!(fault(&silent, 2), expected);
+    }
+
+    #[test]
+    fn check_fails_while_writes_fail() {
+        let disk = |id| TargetStatus {
+            target: TargetId(id),
+            healthy: true,
+            shards: 0,
+            used_bytes: if id == 1 { 6400 } else { 0 },
+            capacity_bytes: 6400,
+            flushes: 0,
+        };
+        let targets = [(NodeId(1), (1..=4).map(disk).collect())].into();
+        let full = health(ClusterStatus { targets, ..status(1, 4, 0) });
+        assert_eq!(fault(&full, 0), "disks are full, and PUTs are rejected");
+        let mut unserved = health(status(14, 14, 0));
+        unserved.status.leases.push((LeaseId(1), "gateway".to_owned()));
+        unserved.status.holders_silent_ms.insert(LeaseId(1), 3_600_000);
+        assert_eq!(fault(&unserved, 0), "no gateway responds");
     }
 
     #[test]
