@@ -308,24 +308,24 @@ async fn play(
         .map(|back| back.max(served_again(journal, over)));
     let began = over.elapsed();
     let patience = WHOLE_WITHIN.saturating_sub(began).max(LOOKED_AT_FOR);
-    let mut whole = convergence::until_whole(cluster, patience).await.ok().map(|took| began + took);
+    let restored = convergence::until_whole(cluster, patience).await;
+    let whole = restored.as_ref().ok().map(|took| began + *took);
     let mut drilled = Vec::new();
-    if whole.is_some() {
+    if restored.is_ok() {
         match health::drill(cluster, &metadata, seed).await {
             Ok(stopped) => drilled = stopped,
             Err(error) => violations.push(Violation::new("I13", format!("{error:#}"))),
         }
     }
     // The drill is a fault of its own. Without one, the time is up already.
-    let patience = if whole.is_some() { WHOLE_WITHIN } else { Duration::ZERO };
-    let began = over.elapsed();
+    let patience = if restored.is_ok() { WHOLE_WITHIN } else { Duration::ZERO };
     // What was replaced stays in the table while somebody may read it, and the newest backup counts as a reader. When the gateways end, nodes
     // would collect it, and the disks would have less than the table tells.
     let mut table = None;
     match convergence::wait(cluster, patience, true).await {
-        Ok(rest) => {
+        Ok(mut rest) => {
+            rest.whole = restored.and(rest.whole);
             violations.extend(rest.violations());
-            whole = whole.or(rest.whole.ok().map(|took| began + took));
             table = rest.table.ok();
         }
         Err(error) => violations.push(never_at_rest(&error)),
