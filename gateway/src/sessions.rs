@@ -246,7 +246,7 @@ mod tests {
         };
         assert!(is_in_force("leaked"));
         assert!(!is_in_force("renewed"));
-        config.users.clear();
+        config.users.remove("alice");
         assert!(!super::is_in_force(&config, &session, &secret), "it was removed");
     }
 

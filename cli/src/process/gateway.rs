@@ -23,6 +23,7 @@ use tenfour_gateway::events::EventsConfig;
 use tenfour_gateway::http::{Entrance, HttpConfig, SigV2};
 use tenfour_gateway::keys::KeysConfig;
 use tenfour_gateway::ops::encryption::EncryptionRules;
+use tenfour_gateway::ops::requester::directory;
 use tenfour_gateway::rdma::token::TokenConfig;
 use tenfour_gateway::rdma::{DOOR_BYTES_MIN, RdmaConfig};
 use tenfour_gateway::trace::Tracer;
@@ -123,6 +124,8 @@ struct Doors {
 }
 
 async fn open(file: &GatewayFile, entrance: Entrance, http: HttpConfig, gateway: &Gateway) -> Result<Doors> {
+    // Parse all users now, so that the first requests do not wait for it.
+    directory(&gateway.metadata().config());
     let audit = http.audit.clone();
     let http = open_http_at(entrance, gateway.clone(), http)?;
     let rdma = match rdma_config(file)? {

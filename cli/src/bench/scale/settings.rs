@@ -1,6 +1,6 @@
 //! More and more users and buckets: what a change, a request, a start and a backup cost.
 //!
-//! A real replica runs in this process, together with the handle and the caches of a gateway. All figures are CPU time of the whole process.
+//! A real replica runs in this process, together with the handle and the caches of a gateway. Times are CPU time, of both together.
 
 use super::Course;
 use super::growth::{Figure, Growth};
@@ -88,7 +88,11 @@ pub(super) fn measure(course: &Course<'_>, folder: &Path, users: u64) -> Result<
 }
 
 fn cpu_time() -> Duration {
-    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
+    read_clock(ClockId::ProcessCPUTime)
+}
+
+fn read_clock(clock: ClockId) -> Duration {
+    clock_gettime(clock).try_into().unwrap_or_default()
 }
 
 fn proportional(what: &str, started: Duration) -> Figure {
@@ -217,11 +221,11 @@ async fn per_change(
 
 /// The only part of a GET that reads users and buckets.
 fn requests(config: &Config, users: u64) -> Result<Figure> {
-    let started = cpu_time();
+    let started = read_clock(ClockId::ThreadCPUTime);
     for number in 0..REQUESTS {
         ensure!(may_read(config, number % ACTIVE_USERS * users / ACTIVE_USERS)?, "a GET was denied");
     }
-    let microseconds = (cpu_time() - started).as_secs_f64() * 1e6 / REQUESTS as f64;
+    let microseconds = (read_clock(ClockId::ThreadCPUTime) - started).as_secs_f64() * 1e6 / REQUESTS as f64;
     Ok(Figure::new("a GET is authorized: µs", Growth::Constant, microseconds))
 }
 

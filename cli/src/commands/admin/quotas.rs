@@ -5,6 +5,7 @@ use crate::report::usage::{self, Held};
 use crate::table;
 use crate::units::ByteSize;
 use anyhow::{Context, Result, bail, ensure};
+use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -231,8 +232,10 @@ async fn show(metadata: &Metadata, whose: Option<&Whose>) -> Result<()> {
             rows.push([row(format!("bucket {}", bucket.name), *used, *quota), vec!["-".to_owned()]].concat());
         }
     }
+    let mut by_owner: BTreeMap<&str, Vec<&Held>> = BTreeMap::new();
+    all.iter().for_each(|held| by_owner.entry(&held.bucket.owner).or_default().push(held));
     for (key, quota) in Quota::of_users(&config.identities).filter(|(key, _)| is_meant(None, Some(key))) {
-        let own: Vec<&Held> = all.iter().filter(|held| held.bucket.owner == key).collect();
+        let own = by_owner.remove(key).unwrap_or_default();
         let used = own.iter().fold(Usage::default(), |sum, held| sum.plus(held.used));
         let buckets = of(own.len().to_string(), quota.buckets.map(|limit| limit.to_string()));
         rows.push([row(format!("user {key}"), used, quota), vec![buckets]].concat());
