@@ -524,8 +524,9 @@ def signed_chunks_are_verified(w):
 def nobody_else_gets_in(w):
     w.put("k", b"secret")
     for method, target in [("GET", f"/{w.bucket}/k"), ("GET", f"/{w.bucket}"), ("GET", "/"), ("PUT", f"/{w.bucket}/x"),
-                           ("DELETE", f"/{w.bucket}/k"), ("POST", f"/{w.bucket}?delete"), ("GET", f"/{w.bucket}?acl")]:
+                           ("DELETE", f"/{w.bucket}/k"), ("GET", f"/{w.bucket}?acl")]:
         expect_status(w.request(method, target, {"content-length": "0"}), 403, "AccessDenied")
+    expect_status(w.request("POST", f"/{w.bucket}?delete", body=b"<Delete><Object><Key>k</Key></Object></Delete>"), 403, "AccessDenied")
     bad = w.client(secret="wrong" * 8)
     expect_error("SignatureDoesNotMatch", lambda: bad.get_object(Bucket=w.bucket, Key="k"))
     expect_error("SignatureDoesNotMatch", lambda: bad.put_object(Bucket=w.bucket, Key="k", Body=b"x" * 100_000))
