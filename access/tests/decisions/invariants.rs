@@ -61,7 +61,7 @@ impl Case {
             ("role/reader", holder("reader", "AROA1", json!({}))),
             ("policy/limit", limit),
         ];
-        let documents =
+        let documents: std::collections::BTreeMap<_, _> =
             documents.into_iter().map(|(name, json)| (name.to_owned(), json.to_string())).collect();
         let key =
             |access_key, is_root| Credential { access_key, display_name: "alice", is_enabled: true, is_root };

@@ -670,7 +670,7 @@ mod tests {
         let moves = (0..14).map(place).collect();
         let growth = story(&[
             of(bootstrap_again),
-            of(ClusterCommand::RaiseLevel { level: Level::NEWEST }),
+            of(ClusterCommand::RaiseLevel { level: Level(3) }),
             of(register(1)),
             of(register(2)),
             of(ClusterCommand::BuildGroups { count: Some(1) }),
