@@ -1,6 +1,7 @@
 //! The decision, as Amazon's policy evaluation logic has it for one account.
 
 use crate::policy::{Naming, Question};
+use crate::session::UNAUTHORIZED_NAME;
 use crate::{Named, PrincipalKind, Request};
 use std::borrow::Cow;
 use std::fmt;
@@ -67,8 +68,8 @@ pub fn decide(rules: &Rules<'_>, request: &Request<'_>) -> Decision {
     let issuer = request.principal.issuer.as_deref().filter(|issuer| issuer.kind != PrincipalKind::Root);
     let Some(issuer) = issuer.filter(|_| decision.is_allowed) else { return decision };
     // The issuer chooses the session's name, which changes `aws:username`, `aws:userid` and `aws:PrincipalArn`.
-    let is_named =
-        asked(request, |question| matches!(rules.by_resource(question), Some((Naming::Directly, _))));
+    let is_named = request.context.get(UNAUTHORIZED_NAME).is_none()
+        && asked(request, |question| matches!(rules.by_resource(question), Some((Naming::Directly, _))));
     let rules = Rules { session: &[], ..*rules };
     let of_issuer = asked(&Request { principal: issuer, ..*request }, |question| {
         if is_named { rules.denial(question) } else { Some(decided(&rules, false, question)) }

@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// Marks, in [`Session::context`], a federated user whose issuer had no policy that allows its name. Grants to that name give it nothing.
+pub const UNAUTHORIZED_NAME: &str = "tenfour:UnauthorizedName";
+
 /// What is known of a session: it needs no lookup of its own.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Session {

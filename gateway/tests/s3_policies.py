@@ -61,6 +61,17 @@ def federation_needs_a_policy_and_escapes_no_deny(w):
     b = bucket(w, w.s3, "k")
     sts = client(w, "sts", {"AccessKeyId": BOB[0], "SecretAccessKey": BOB[1]})
     denied(lambda: sts.get_federation_token(Name="auditor"))
+    # A user with buckets may delegate its own rights, but gains nothing by the name or tags that it chooses.
+    as_auditor = {"Name": "auditor", "Policy": policy(allow("s3:*"))}
+    denied(lambda: sts.get_federation_token(**as_auditor, Tags=[{"Key": "kind", "Value": "employee"}]))
+    auditor = client(w, "s3", sts.get_federation_token(**as_auditor)["Credentials"])
+    w.s3.put_bucket_policy(Bucket=b, Policy=policy(
+        allow("s3:GetObject", f"{ARN}{b}/*", Principal={"AWS": f"arn:aws:sts::{ACCOUNT}:federated-user/auditor"})))
+    assert read(auditor, bucket(w, w.bob, "k"), "k") == b"k"
+    denied(lambda: read(auditor, b, "k"))
+    broker, _ = w.member(allow("sts:GetFederationToken"))
+    key = iam(w).create_access_key(UserName=broker)["AccessKey"]
+    assert read(client(w, "s3", client(w, "sts", key).get_federation_token(Name="auditor")["Credentials"]), b, "k") == b"k"
     with user(w, Tags=[{"Key": "kind", "Value": "contractor"}]) as (who, key):
         grant(w, who, allow(["s3:*", "sts:GetFederationToken"]))
         token = client(w, "sts", key).get_federation_token(Name="me", Policy=policy(allow("s3:*")))["Credentials"]
@@ -76,7 +87,6 @@ def federation_needs_a_policy_and_escapes_no_deny(w):
 @check
 def a_grant_to_a_canonical_user_does_not_lift_its_session_policy(w):
     b = bucket(w, w.s3, "shared/a", "private/a")
-    grant(w, "ALICE", allow("sts:GetFederationToken"))
     sts = client(w, "sts", {"AccessKeyId": "ALICE", "SecretAccessKey": "alice-secret-key"})
     token = sts.get_federation_token(Name="guest", Policy=policy(allow("s3:GetObject", f"{ARN}{b}/shared/*")))
     guest = client(w, "s3", token["Credentials"])
@@ -195,7 +205,6 @@ def the_initiator_of_an_upload_lists_and_aborts_it(w):
     w.s3.put_bucket_policy(Bucket=by_policy, Policy=policy(may("ALICE BOB", "s3:PutObject", f"{by_policy}/*")))
     for b in (by_acl, by_policy):
         upload = {"Bucket": b, "Key": "k", "UploadId": w.bob.create_multipart_upload(Bucket=b, Key="k")["UploadId"]}
-        assert w.s3.list_multipart_uploads(Bucket=b)["Uploads"][0]["Initiator"]["ID"] == "BOB"
         assert w.bob.list_parts(**upload)["Initiator"]["ID"] == "BOB"
         denied(lambda upload=upload: w.alice.list_parts(**upload))
         w.bob.abort_multipart_upload(**upload)

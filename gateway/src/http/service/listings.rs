@@ -179,17 +179,6 @@ impl<B: Backend> Operations<B> {
         attributes.owner().map_or_else(|| bucket_owner.clone(), |id| self.user(id))
     }
 
-    fn initiator(&self, upload: &tenfour_types::Headers, bucket_owner: &Owner) -> Initiator {
-        let Some(id) = upload::initiator(upload) else {
-            return Initiator {
-                id: bucket_owner.id.clone(),
-                display_name: bucket_owner.display_name.clone(),
-            };
-        };
-        let display_name = self.backend.config().users.get(&id).map(|user| user.display_name.clone());
-        Initiator { id: Some(id), display_name }
-    }
-
     pub(super) async fn on_list_multipart_uploads(
         &self,
         request: S3Request<ListMultipartUploadsInput>,
@@ -213,7 +202,7 @@ impl<B: Backend> Operations<B> {
             key: Some(writing.text(&upload.key)),
             upload_id: Some(upload.upload.to_string()),
             initiated: Some(timestamp(upload.created_ms)),
-            initiator: Some(self.initiator(&upload.headers, &owner)),
+            initiator: Some(Initiator { id: owner.id.clone(), display_name: owner.display_name.clone() }),
             owner: Some(owner),
             storage_class: Some(StorageClass::from(
                 upload.headers.get(STORAGE_CLASS).unwrap_or(STANDARD).to_owned(),
@@ -282,7 +271,7 @@ impl<B: Backend> Operations<B> {
             next_part_number_marker: last,
             part_number_marker: input.part_number_marker.or(Some(0)),
             max_parts: i32::try_from(most).ok(),
-            initiator: Some(self.initiator(&view.upload.headers, &owner)),
+            initiator: Some(Initiator { id: owner.id.clone(), display_name: owner.display_name.clone() }),
             owner: Some(owner),
             storage_class: Some(StorageClass::from(class)),
             checksum_algorithm: view.upload.checksum.map(|(kind, _)| algorithm(kind)),

@@ -9,7 +9,7 @@ use super::assume::policies;
 use super::issue::{self, Wanted};
 use crate::ops::requester::directory;
 use crate::ops::{Backend, OpError};
-use tenfour_access::session::SessionOf;
+use tenfour_access::session::{SessionOf, UNAUTHORIZED_NAME};
 use tenfour_access::{ACCOUNT, PrincipalKind};
 
 const SECONDS_MIN: u64 = 900;
@@ -61,19 +61,27 @@ pub async fn session<B: Backend>(api: &Api<B>, call: &Call) -> Result<Xml, ApiEr
 
 /// `GetFederationToken`: somebody else, who may do what the user may and the call's policies allow.
 pub async fn federation<B: Backend>(api: &Api<B>, call: &Call) -> Result<Xml, ApiError> {
+    const ACTION: &str = "sts:GetFederationToken";
     let (requester, _) = call.signer()?;
     let seconds = seconds(call)?;
     let name = asked::name(&call.parameters, "Name", 2..=32)?;
     let tags = Tags::read(&call.parameters)?;
     let (config, keys) = issue::newest(api.backend()).await?;
     let (arn, id) = (format!("arn:aws:sts::{ACCOUNT}:federated-user/{name}"), format!("{ACCOUNT}:{name}"));
-    let tagging = (!tags.all.is_empty()).then_some("sts:TagSession");
-    // Owning buckets does not allow it: the caller chooses the name, and gets what is shared with that name.
     let identity = requester.identity(&config).map_err(OpError::from)?;
-    let mut context = caller::context(call, &directory(&config), &identity.principal);
-    tags.ask(&mut context);
-    for action in ["sts:GetFederationToken"].into_iter().chain(tagging) {
-        caller::authorise(call, &identity, action, &arn, &context)?;
+    let mut request = caller::context(call, &directory(&config), &identity.principal);
+    tags.ask(&mut request);
+    let (policies, mut context) = (policies(&config, &call.parameters)?, tags.of_session(&[])?);
+    if let Err(denial) = caller::authorise(call, &identity, ACTION, &arn, &request) {
+        // A user with buckets needs no policy to delegate part of its own rights. It chooses the name, so that must not add any.
+        if policies.is_empty() || requester.may(&config, ACTION, &arn).is_err() {
+            return Err(denial);
+        }
+        context.push((UNAUTHORIZED_NAME.to_owned(), "true".to_owned()));
+    }
+    // Session tags override the user's own, so they always need a policy.
+    if !tags.all.is_empty() {
+        caller::authorise(call, &identity, "sts:TagSession", &arn, &request)?;
     }
     let secret_digest = keys.digest(requester.secret_key());
     let of = SessionOf::Federated {
@@ -81,7 +89,6 @@ pub async fn federation<B: Backend>(api: &Api<B>, call: &Call) -> Result<Xml, Ap
         secret_digest,
         name: name.to_owned(),
     };
-    let (policies, context) = (policies(&config, &call.parameters)?, tags.of_session(&[])?);
     let issued = issue::issue(&config, &keys, Wanted { of, seconds, policies, context })?;
     Ok(Xml::default()
         .element("Credentials", issued.credentials)
