@@ -172,7 +172,9 @@ impl Rules<'_> {
     /// What allows it, if boundary and session do too; or the decision, if that is made.
     fn base(&self, question: &Question<'_>) -> Result<String, Decision> {
         // Who may assume a role is for the role to say: the policies of who asks do not suffice.
-        let is_trust = OF_TRUST.iter().any(|action| question.request.action.starts_with(action));
+        // `sts:TagSession` also applies to federated users, which have no trust policy.
+        let is_trust = OF_TRUST.iter().any(|action| question.request.action.starts_with(action))
+            && !question.request.resource.starts_with("arn:aws:sts::");
         let by_resource = self.by_resource(question);
         match by_resource {
             Some((Naming::Directly | Naming::Everybody, by)) if self.names_session(question) => {

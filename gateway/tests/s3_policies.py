@@ -74,6 +74,23 @@ def federation_needs_a_policy_and_escapes_no_deny(w):
 
 
 @check
+def tags_of_a_federated_user_need_tag_session(w):
+    b = bucket(w, w.s3, "red/k", "blue/k")
+    own_prefix = allow("s3:GetObject", f"{ARN}{b}/${{aws:PrincipalTag/team}}/*")
+    with user(w) as (who, key):
+
+        def token():
+            return client(w, "sts", key).get_federation_token(Name="me", Policy=policy(own_prefix), Tags=[{"Key": "team", "Value": "red"}])
+
+        grant(w, who, allow(["s3:GetObject", "sts:GetFederationToken"]))
+        denied(token)
+        grant(w, who, allow(["s3:GetObject", "sts:GetFederationToken", "sts:TagSession"]))
+        guest = client(w, "s3", token()["Credentials"])
+        assert read(guest, b, "red/k") == b"red/k"
+        denied(lambda: read(guest, b, "blue/k"))
+
+
+@check
 def a_grant_to_a_canonical_user_does_not_lift_its_session_policy(w):
     b = bucket(w, w.s3, "shared/a", "private/a")
     grant(w, "ALICE", allow("sts:GetFederationToken"))

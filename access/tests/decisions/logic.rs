@@ -148,6 +148,19 @@ fn not_principal_denies_all_but_those() {
     assert!(!may(r#""111122223333""#, &user("bob")));
 }
 
+#[test]
+fn tagging_a_federated_user_needs_no_trust_policy() {
+    let may = |identity: &str, resource: &str| {
+        let scene = Scene { identity, ..Scene::default() };
+        scene.decide(&user("alice"), "sts:TagSession", resource, &context(&[])).is_allowed
+    };
+    let allow = r#"{"Effect": "Allow", "Action": "sts:TagSession", "Resource": "*"}"#;
+    let guest = "arn:aws:sts::000000000000:federated-user/guest";
+    assert!(may(allow, guest));
+    assert!(!may("", guest));
+    assert!(!may(allow, "arn:aws:iam::000000000000:role/reader"));
+}
+
 /// "IAM role trust policies … must explicitly allow access for principals."
 #[test]
 fn only_its_trust_policy_opens_a_role() {
