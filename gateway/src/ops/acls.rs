@@ -100,6 +100,8 @@ pub async fn begin<B: Backend>(
 ) -> Result<(), Refusal> {
     let config = backend.refresh_config().await?;
     let resource = format!("arn:aws:s3:::{name}");
+    // Decided first, because the audit log names a request by its first action.
+    who.may(&config, "s3:CreateBucket", &resource)?;
     let sets =
         [(ownership.is_some(), "s3:PutBucketOwnershipControls"), (!asked.is_usual(true), "s3:PutBucketAcl")];
     for (_, action) in sets.iter().filter(|(is_asked, _)| *is_asked) {

@@ -76,6 +76,18 @@ async fn additional_permissions_do_not_replace_the_action() {
 }
 
 #[tokio::test]
+async fn bucket_with_settings_is_logged_as_created() {
+    let audited = Audited::start().await;
+    let owned = with_body("PUT", "/owned", "").header("x-amz-object-ownership", "ObjectWriter");
+    assert_eq!(summary(&audited.lines(owned, 1).await), ["s3:CreateBucket owned allow"]);
+    let body = "<CreateBucketConfiguration><Tags><Tag><Key>a</Key><Value>b</Value></Tag></Tags>\
+                </CreateBucketConfiguration>";
+    let tagged = with_body("PUT", "/tagged", body);
+    assert_eq!(summary(&audited.lines(tagged, 1).await), ["s3:CreateBucket tagged allow"]);
+    audited.world.stop().await;
+}
+
+#[tokio::test]
 async fn copy_logs_its_source() {
     let audited = Audited::start().await;
     audited.lines(with_body("PUT", "/photos/a", "x"), 1).await;

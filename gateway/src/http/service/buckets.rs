@@ -117,14 +117,14 @@ impl<B: Backend> Operations<B> {
         let mut settings = begins_with(&request).map_err(s3)?;
         let is_plain = settings.object_lock.is_none();
         let who = requester(&request)?.knowing(condition_keys(&request).map_err(s3)?);
-        if settings.documents.contains_key(TAGGING) {
-            let config = self.backend.refresh_config().await.map_err(s3)?;
-            who.may(&config, "s3:TagResource", &format!("arn:aws:s3:::{name}")).map_err(s3)?;
-        }
         let asked = asked_acl(&request.headers).map_err(s3)?;
         let ownership = named_ownership(header(&request, "x-amz-object-ownership")).map_err(s3)?;
         let begun = acls::begin(&self.backend, (&who, &name), ownership, &asked, &mut settings).await;
         begun.map_err(s3)?;
+        if settings.documents.contains_key(TAGGING) {
+            let config = self.backend.refresh_config().await.map_err(s3)?;
+            who.may(&config, "s3:TagResource", &format!("arn:aws:s3:::{name}")).map_err(s3)?;
+        }
         match buckets::create(&self.backend, &who, name.clone(), settings).await {
             Ok(_) => {}
             // One that is to have object lock would not have it.
