@@ -173,10 +173,18 @@ impl<B: Backend> Operations<B> {
         Ok(self.owner_of(&bucket))
     }
 
-    /// The user who started an upload, where the bucket records that; otherwise the bucket's owner.
-    fn uploader(&self, upload: &UploadView, bucket_owner: &Owner) -> Owner {
+    /// The user who will own the uploaded object. With ACLs disabled, that is the bucket's owner.
+    fn uploader(
+        &self,
+        wants: &crate::ops::requester::Wants,
+        upload: &UploadView,
+        bucket_owner: &Owner,
+    ) -> Owner {
+        let config = self.backend.config();
+        let bucket = config.buckets.get(wants.bucket());
+        let has_acls = bucket.is_some_and(|bucket| crate::acls::count(&config.settings_of(bucket.id)));
         let (_, attributes) = split(upload.headers.clone());
-        attributes.owner().map_or_else(|| bucket_owner.clone(), |id| self.user(id))
+        attributes.owner().filter(|_| has_acls).map_or_else(|| bucket_owner.clone(), |id| self.user(id))
     }
 
     fn initiator(&self, upload: &tenfour_types::Headers, bucket_owner: &Owner) -> Initiator {
@@ -208,7 +216,8 @@ impl<B: Backend> Operations<B> {
         };
         let found = upload_listing::list(&self.backend, &wants, &page).await.map_err(s3)?;
         let owner = self.owner(&wants).await?;
-        let uploads = found.uploads.into_iter().map(|upload| (self.uploader(&upload, &owner), upload));
+        let uploads =
+            found.uploads.into_iter().map(|upload| (self.uploader(&wants, &upload, &owner), upload));
         let uploads = uploads.map(|(owner, upload)| MultipartUpload {
             key: Some(writing.text(&upload.key)),
             upload_id: Some(upload.upload.to_string()),
@@ -255,7 +264,7 @@ impl<B: Backend> Operations<B> {
         if let Some(encryption) = encryption(&view.upload.headers) {
             admit_to_checksums(&self.backend, &wants, &encryption).await.map_err(s3)?;
         }
-        let owner = self.uploader(&view.upload, &self.owner(&wants).await?);
+        let owner = self.uploader(&wants, &view.upload, &self.owner(&wants).await?);
         let (abort_date, abort_rule_id) = self.abort_of(&wants, &key, view.upload.created_ms).unzip();
         let last = view.parts.last().and_then(|part| i32::try_from(part.number).ok());
         let class = view.upload.headers.get(STORAGE_CLASS).unwrap_or(STANDARD).to_owned();

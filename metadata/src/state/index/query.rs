@@ -20,6 +20,10 @@ use tenfour_types::{
 
 /// The header of an upload that its listing shows.
 const STORAGE_CLASS: &str = "x-amz-storage-class";
+/// The header with an upload's initiator and grants.
+const ACL: &str = "x-amz-access-control-policy";
+/// Listings leave out a longer [`ACL`], so that a full page fits into a message.
+const LISTED_ACL_BYTES_MAX: usize = 1024;
 
 /// Answers a query from a view; `applied` is the log index of the view.
 pub fn query_index(table: &dyn Table, applied: u64, query: &IndexQuery) -> Result<IndexAnswerAt, TableError> {
@@ -307,7 +311,9 @@ fn uploads(
         }
         let mut view = upload_view(key, value)?;
         // A page of all headers could exceed a message, and listings show no other.
-        view.headers.0.retain(|(name, _)| name == STORAGE_CLASS);
+        view.headers.0.retain(|(name, value)| {
+            name == STORAGE_CLASS || (name == ACL && value.len() <= LISTED_ACL_BYTES_MAX)
+        });
         found.push(view);
         Ok(Scan::On)
     })?;
