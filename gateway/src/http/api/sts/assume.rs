@@ -117,7 +117,8 @@ impl Assuming<'_> {
         }
         let directory = directory(config);
         // One that is not there is refused as one that may not be assumed.
-        let role = directory.roles().find(|role| role.arn() == wish.role);
+        let role_name = wish.role.rsplit('/').next().unwrap_or_default();
+        let role = directory.role(role_name).ok().filter(|role| role.arn() == wish.role);
         let Some((role, trust)) = role.and_then(|role| Some((role, directory.trust(role)?))) else {
             let reason = "there is no such role, or nobody can read who may assume it".to_owned();
             return Err(self.refused(self.action, wish.role, Decision { is_allowed: false, reason }));
