@@ -209,16 +209,18 @@ fn uploads_and_parts_are_listed_in_pages() {
 }
 
 #[test]
-fn a_listing_has_the_storage_class_of_uploads_and_no_other_header() {
+fn upload_listing_keeps_only_storage_class_and_acl() {
     let mut replica = Replica::new();
     let class = ("x-amz-storage-class".to_owned(), "STANDARD_IA".to_owned());
-    let headers = Headers(vec![("content-type".to_owned(), "text/plain".to_owned()), class.clone()]);
+    let acl = ("x-amz-access-control-policy".to_owned(), r#"["BOB",null]"#.to_owned());
+    let headers =
+        Headers(vec![("content-type".to_owned(), "text/plain".to_owned()), class.clone(), acl.clone()]);
     let create =
         IndexCommand::CreateUpload { bucket: BUCKET, key: key("k"), headers, checksum: None, created_ms: 5 };
     replica.run(id(1, 1), create).unwrap();
     let query = IndexQuery::Uploads { bucket: BUCKET, prefix: String::new(), after: None, most: 9 };
     let IndexAnswer::Uploads(found) = replica.query(&query) else { panic!() };
-    assert_eq!(found.into_iter().map(|view| view.headers).collect::<Vec<_>>(), [Headers(vec![class])]);
+    assert_eq!(found.into_iter().map(|view| view.headers).collect::<Vec<_>>(), [Headers(vec![class, acl])]);
 }
 
 #[test]
