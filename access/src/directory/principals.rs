@@ -4,7 +4,7 @@
 //! user or role that takes an old name.
 
 use super::Directory;
-use super::documents::{Document as _, Rights, Role};
+use super::documents::{Document, Rights, Role};
 use crate::policy::{Finding, PrincipalIds, Who};
 use crate::{ACCOUNT, Policy, PolicyError, principal};
 use serde_json::Value;
@@ -53,7 +53,7 @@ impl Directory {
             return Some(arn.to_owned());
         }
         // Roles cannot be renamed.
-        self.users().find(|user| user.entity.id == id).map(|user| user.arn())
+        self.users().find(|user| user.entity.id == id).map(Document::arn)
     }
 
     fn is_canonical_id(&self, id: &str) -> bool {

@@ -140,7 +140,7 @@ impl Worker {
                     continue;
                 }
                 Ok(Outcome::Done | Outcome::NotAll) => {
-                    self.counters.targets_checked.store(in_service, Ordering::Relaxed)
+                    self.counters.targets_checked.store(in_service, Ordering::Relaxed);
                 }
                 Err(error) => tracing::warn!(%error, "repair goes on later"),
             }

@@ -129,7 +129,7 @@ impl<'a> Credentials<'a> {
             match name.trim() {
                 "access_key" | "aws_access_key_id" => profiles.entry(section).or_default().access_key = value,
                 "secret_key" | "aws_secret_access_key" => {
-                    profiles.entry(section).or_default().secret_key = value
+                    profiles.entry(section).or_default().secret_key = value;
                 }
                 "session_token" | "aws_session_token" => {
                     profiles.entry(section).or_default().session_token = Some(value);

@@ -79,7 +79,7 @@ pub(in crate::raft) async fn survey(raft: Raft, network: Arc<Shared>, id: u64, t
         let mut known = guard.0.lock();
         (known.surveyed, known.has_surveyed) = (None, true);
     }
-    std::future::pending().await
+    std::future::pending::<()>().await;
 }
 
 /// A request for the lowest possible vote changes nothing, and replicas of every level reject it with the end of their log.

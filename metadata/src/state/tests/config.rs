@@ -149,7 +149,8 @@ fn updates_hold_only_what_changed_and_lead_to_the_current_config() {
         put_user(&mut zero, name).unwrap();
     }
     let buckets = create(&mut zero, 3, "team");
-    let steps: [(&dyn Fn(&mut Zero), usize); 7] = [
+    type Step<'a> = (&'a dyn Fn(&mut Zero), usize);
+    let steps: [Step<'_>; 7] = [
         (&|zero| drop(set(zero, buckets[0], "policy", 100)), 1),
         (&|zero| drop(set_identity(zero, &Quota::of_user("team"), Some("bytes=1"))), 1),
         (&|zero| drop(put_user(zero, "other")), 1),
@@ -201,7 +202,7 @@ fn pages_and_updates_are_bounded() {
     let (mut config, mut after, mut pages) = (Config::default(), None, 0);
     while pages == 0 || after.is_some() {
         let page = config_page(&zero.table, after.as_ref()).unwrap();
-        after = page.entries.last().filter(|_| !page.is_last).map(|entry| entry.key());
+        after = page.entries.last().filter(|_| !page.is_last).map(crate::api::cluster::ConfigEntry::key);
         (config, pages) = (config.updated(page), pages + 1);
     }
     assert!(config == *current && pages == 4, "{pages} pages");
