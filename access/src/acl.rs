@@ -13,7 +13,7 @@ pub const GRANTS_MAX: usize = 100;
 pub enum Permission {
     /// To list a bucket, or to read an object.
     Read,
-    /// To put objects into a bucket.
+    /// To create, overwrite and delete objects in a bucket, but not to delete versions.
     Write,
     /// To read the list.
     ReadAcp,
@@ -106,7 +106,9 @@ impl Permission {
                 is_in(&["s3:ListBucket", "s3:ListBucketVersions", "s3:ListBucketMultipartUploads"])
             }
             (Self::Read, Of::Object) => is_in(&["s3:GetObject", "s3:GetObjectVersion"]),
-            (Self::Write, Of::Bucket) => is_in(&["s3:PutObject"]),
+            // Amazon limits overwrites and deletes to the owners of the bucket and the object. Here neither
+            // depends on the object's owner.
+            (Self::Write, Of::Bucket) => is_in(&["s3:PutObject", "s3:DeleteObject"]),
             (Self::Write, Of::Object) => false,
             (Self::ReadAcp, Of::Bucket) => is_in(&["s3:GetBucketAcl"]),
             (Self::ReadAcp, Of::Object) => is_in(&["s3:GetObjectAcl", "s3:GetObjectVersionAcl"]),
@@ -254,6 +256,7 @@ mod tests {
             "s3:PutObjectAcl",
             "s3:PutObjectVersionAcl",
             "s3:DeleteObject",
+            "s3:DeleteObjectVersion",
             "s3:DeleteBucket",
             "s3:PutBucketPolicy",
             "s3:*",
@@ -264,10 +267,10 @@ mod tests {
         };
         for (permission, bucket, object) in [
             (Permission::Read, vec![0, 1, 2], vec![6, 7]),
-            (Permission::Write, vec![3], vec![]),
+            (Permission::Write, vec![3, 12], vec![]),
             (Permission::ReadAcp, vec![4], vec![8, 9]),
             (Permission::WriteAcp, vec![5], vec![10, 11]),
-            (Permission::FullControl, vec![0, 1, 2, 3, 4, 5], vec![6, 7, 8, 9, 10, 11]),
+            (Permission::FullControl, vec![0, 1, 2, 3, 4, 5, 12], vec![6, 7, 8, 9, 10, 11]),
         ] {
             assert_eq!(permitted(permission, Of::Bucket), bucket, "{permission:?}");
             assert_eq!(permitted(permission, Of::Object), object, "{permission:?}");

@@ -153,6 +153,19 @@ def who_writes_an_object_owns_it(w):
 
 
 @check
+def write_allows_deleting_objects_but_not_versions(w):
+    name = bucket(w)
+    w.alice.put_bucket_versioning(Bucket=name, VersioningConfiguration={"Status": "Enabled"})
+    version = w.alice.put_object(Bucket=name, Key="k", Body=b"a")["VersionId"]
+    refused(lambda: w.bob.delete_object(Bucket=name, Key="k"))
+    w.alice.put_bucket_acl(Bucket=name, GrantWrite="id=BOB", GrantFullControl="id=ALICE")
+    assert w.bob.delete_object(Bucket=name, Key="k")["DeleteMarker"]
+    refused(lambda: w.bob.delete_object(Bucket=name, Key="k", VersionId=version))
+    refused(lambda: w.nobody.delete_object(Bucket=name, Key="k"))
+    assert w.alice.get_object(Bucket=name, Key="k", VersionId=version)["Body"].read() == b"a"
+
+
+@check
 def an_upload_belongs_to_who_began_it(w):
     name = bucket(w)
     w.alice.put_bucket_acl(Bucket=name, GrantWrite="id=BOB", GrantFullControl="id=ALICE")

@@ -357,7 +357,11 @@ def unsigned_forms_and_deletes_work_where_they_are_allowed(w):
     assert [entry["Key"] for entry in w.s3.list_objects_v2(Bucket=w.bucket)["Contents"]] == ["k"]
     w.s3.delete_bucket_ownership_controls(Bucket=w.bucket)
     w.s3.put_bucket_acl(Bucket=w.bucket, ACL="public-read-write")
-    expect_status(post(w, {"key": "by-acl"}, b"x"), 204)
+    for key in ["by-acl", "by-acl-2"]:
+        expect_status(post(w, {"key": key}, b"x"), 204)
+    expect_status(w.request("DELETE", f"/{w.bucket}/by-acl"), 204)
+    assert b"<Error>" not in expect_status(delete("by-acl-2"), 200)[1]
+    assert [entry["Key"] for entry in w.s3.list_objects_v2(Bucket=w.bucket)["Contents"]] == ["k"]
 
 
 if __name__ == "__main__":
