@@ -242,6 +242,10 @@ impl<'a, D: Disk> Replay<'a, D> {
             let (segment, offset) = (segment.number, found.offset);
             tracing::warn!(?key, segment, offset, "what is left of a record is erased");
             self.torn.push(offset);
+            // Bit rot in an acknowledged record looks like a torn write. Repair rebuilds the shard if a stripe still refers to it.
+            if self.index.get(key)?.is_none() {
+                self.index.mark_damaged(*key);
+            }
             return Ok(());
         }
         let redo = Redo::of(&self.index, segment.number, found)?;

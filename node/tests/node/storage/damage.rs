@@ -50,6 +50,21 @@ fn a_flipped_bit_anywhere_in_a_record_is_damage_and_costs_that_record_only() {
 }
 
 #[test]
+fn record_erased_as_torn_is_reported_to_repair() {
+    let (mut bench, bytes) = (Bench::new(), 40_000 / 64 * 64);
+    let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    (0..3).for_each(|number| assert_eq!(store(&target, number, bytes), Ok(())));
+    let in_payload = FIRST_RECORD as usize + record_bytes(bytes) + 30_000;
+    bench.disk.damage(&file_name(0), |contents| contents[in_payload] ^= 4);
+    drop(target);
+    bench.cut_power(0, None);
+    let target = open(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    assert_eq!(target.damaged(), [key(1, bytes)]);
+    assert_eq!(store(&target, 1, bytes), Ok(()));
+    assert_eq!(target.damaged(), []);
+}
+
+#[test]
 fn a_torn_copy_never_takes_the_place_of_the_good_one_before_it() {
     let (mut bench, bytes) = (Bench::new(), 40_000 / 64 * 64);
     let target = create(bench.disk.clone(), settings(SEGMENT, 8)).unwrap();
