@@ -138,7 +138,7 @@ fn of_nodes(health: &Health) -> Finding {
     };
     let may_be_lost = match tolerance {
         None if is_there => "some objects cannot be read: too few of their shards are there".to_owned(),
-        None => "some objects cannot be read until that is there again".to_owned(),
+        None => "some objects cannot be read until the missing nodes or disks return".to_owned(),
         Some(now) => tolerance_in_words(*now, planned, is_there),
     };
     let repair = match (state, repair::sum(status).shards_left, repair::seconds_left(status)) {

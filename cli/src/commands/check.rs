@@ -69,6 +69,9 @@ fn judge(health: &Health, required: Required) -> Result<String> {
         _ if health.served.groups.is_empty() => {
             faults.push("no placement groups are laid yet (`tenfour admin lay-groups`)".to_owned());
         }
+        None if health.served.nodes.values().all(|node| node.state == NodeState::Up) => {
+            faults.push("some objects cannot be read until disks return".to_owned());
+        }
         None => faults.push("some objects cannot be read until nodes return".to_owned()),
         Some(Tolerance { nodes, .. }) if nodes < required.nodes => {
             faults.push(format!("only {nodes} more nodes may be lost, not {}", required.nodes));
@@ -267,7 +270,7 @@ mod tests {
             })
         };
         assert_eq!(fault(&with(1, 0, true), 2), "only 1 more nodes may be lost, not 2");
-        assert!(fault(&with(1, 1, true), 0).starts_with("some objects cannot be read"));
+        assert_eq!(fault(&with(1, 1, true), 0), "some objects cannot be read until disks return");
         assert!(fault(&with(3, 0, false), 2).contains("away from home"));
         let present = |present| fault(&Health { metadata: replicas(present, 3), ..whole() }, 0);
         assert_eq!(present(2), "no other metadata replica may be lost");

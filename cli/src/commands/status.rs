@@ -175,7 +175,7 @@ fn print_health(health: &Health) {
     details.iter().for_each(|line| println!("{line}"));
     let may_be_lost = |unit: &str, count: Option<usize>| match count {
         _ if health.served.groups.is_empty() => "no placement groups are laid yet".to_owned(),
-        None => format!("some objects cannot be read until {unit}s return"),
+        None => "some objects cannot be read".to_owned(),
         Some(0) => format!("NO further {unit} may be lost"),
         Some(more) => format!("any {more} more may be lost"),
     };
