@@ -55,8 +55,10 @@ pub async fn run(arguments: EncryptArguments) -> Result<()> {
         with_gateway(config, async |gateway| rewrite(gateway, &arguments, &bar, &mut latest).await).await;
     bar.finish_and_clear();
     let progress = done.with_context(|| match &latest.resume_after {
-        Some(key) => format!("encryption is incomplete; resume with --after {key:?}, or run the command again: encrypted objects are skipped"),
-        None if latest.encrypted > 0 => "encryption is incomplete; run the command again".to_owned(),
+        Some(key) => {
+            format!("encryption is incomplete (run the command again, or resume with --after {key:?})")
+        }
+        None if latest.encrypted > 0 => "encryption is incomplete (run the command again)".to_owned(),
         None => "nothing was encrypted".to_owned(),
     })?;
     println!("{}", told(&progress));
