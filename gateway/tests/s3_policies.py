@@ -222,6 +222,7 @@ def the_initiator_of_an_upload_lists_and_aborts_it(w):
     w.s3.put_bucket_policy(Bucket=by_policy, Policy=policy(may("ALICE BOB", "s3:PutObject", f"{by_policy}/*")))
     for b in (by_acl, by_policy):
         upload = {"Bucket": b, "Key": "k", "UploadId": w.bob.create_multipart_upload(Bucket=b, Key="k")["UploadId"]}
+        assert w.s3.list_multipart_uploads(Bucket=b)["Uploads"][0]["Initiator"]["ID"] == "BOB"
         assert w.bob.list_parts(**upload)["Initiator"]["ID"] == "BOB"
         assert (w.bob.list_parts(**upload)["Owner"]["ID"] == "BOB") == (b == by_acl)
         denied(lambda upload=upload: w.alice.list_parts(**upload))

@@ -312,7 +312,7 @@ mod tests {
         replay("gateway_request", request, &seeds);
         assert!(request(b"GET /data/k\nhost: a\n"), "whether everybody may is for the bucket to say");
         for unsigned in
-            ["DELETE /data/k\nhost: a\n", "PUT /data/k?acl\nhost: a\n", "POST /data?delete\nhost: a\n"]
+            ["DELETE /data\nhost: a\n", "PUT /data/k?acl\nhost: a\n", "POST /data/k?uploads\nhost: a\n"]
         {
             assert!(!request(unsigned.as_bytes()), "{unsigned}");
         }

@@ -89,7 +89,7 @@ pub async fn knowing<B: Backend>(backend: &B, wants: Wants, key: &str, upload: &
 }
 
 /// The canonical id of whoever initiated an upload with these headers. `None` stands for the bucket's owner.
-fn initiator(headers: &Headers) -> Option<String> {
+pub fn initiator(headers: &Headers) -> Option<String> {
     attributes::split(headers.clone()).1.owner().map(str::to_owned)
 }
 

@@ -187,6 +187,13 @@ impl<B: Backend> Operations<B> {
         attributes.owner().filter(|_| has_acls).map_or_else(|| bucket_owner.clone(), |id| self.user(id))
     }
 
+    /// The user who started an upload, which is recorded unless that is the upload's owner.
+    fn initiator(&self, upload: &tenfour_types::Headers, owner: &Owner) -> Initiator {
+        let Owner { id, display_name } =
+            upload::initiator(upload).map_or_else(|| owner.clone(), |id| self.user(&id));
+        Initiator { id, display_name }
+    }
+
     pub(super) async fn on_list_multipart_uploads(
         &self,
         request: S3Request<ListMultipartUploadsInput>,
@@ -211,7 +218,7 @@ impl<B: Backend> Operations<B> {
             key: Some(writing.text(&upload.key)),
             upload_id: Some(upload.upload.to_string()),
             initiated: Some(timestamp(upload.created_ms)),
-            initiator: Some(Initiator { id: owner.id.clone(), display_name: owner.display_name.clone() }),
+            initiator: Some(self.initiator(&upload.headers, &owner)),
             owner: Some(owner),
             storage_class: Some(StorageClass::from(
                 upload.headers.get(STORAGE_CLASS).unwrap_or(STANDARD).to_owned(),
@@ -280,7 +287,7 @@ impl<B: Backend> Operations<B> {
             next_part_number_marker: last,
             part_number_marker: input.part_number_marker.or(Some(0)),
             max_parts: i32::try_from(most).ok(),
-            initiator: Some(Initiator { id: owner.id.clone(), display_name: owner.display_name.clone() }),
+            initiator: Some(self.initiator(&view.upload.headers, &owner)),
             owner: Some(owner),
             storage_class: Some(StorageClass::from(class)),
             checksum_algorithm: view.upload.checksum.map(|(kind, _)| algorithm(kind)),
