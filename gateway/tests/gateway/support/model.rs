@@ -517,8 +517,13 @@ impl Backend for Model {
 
     async fn cluster(&self, command: ClusterCommand) -> Result<ClusterDone, OpError> {
         let mut state = self.state.lock();
+        let settings = match &command {
+            ClusterCommand::CreateBucketWith { settings, .. } => Some(Arc::new(settings.clone())),
+            _ => None,
+        };
         match command {
-            ClusterCommand::CreateBucket { name, owner, created_ms } => {
+            ClusterCommand::CreateBucket { name, owner, created_ms }
+            | ClusterCommand::CreateBucketWith { name, owner, created_ms, .. } => {
                 if let Some(bucket) = state.config.buckets.get(&name) {
                     let mine = bucket.owner == owner;
                     Err(if mine { ClusterRefusal::BucketOwnedByYou } else { ClusterRefusal::BucketExists })?;
@@ -527,6 +532,9 @@ impl Backend for Model {
                 let bucket = Bucket { id, name: name.clone(), owner, created_ms, state: BucketState::Open };
                 state.change(|config| {
                     config.buckets.insert(name, bucket.clone());
+                    if let Some(settings) = settings {
+                        config.settings.insert(id, settings);
+                    }
                 });
                 Ok(ClusterDone::Bucket(bucket))
             }
