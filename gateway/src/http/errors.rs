@@ -102,6 +102,12 @@ mod tests {
     }
 
     #[test]
+    fn messages_escape_characters_that_xml_forbids() {
+        let error = s3(refusal(S3ErrorCode::MalformedPolicy, "Invalid principal: a\u{1}b"));
+        assert_eq!(error.message(), Some(r"Invalid principal: a\u{1}b"));
+    }
+
+    #[test]
     fn what_can_be_tried_again_says_when() {
         for error in [WriteError::Overloaded, WriteError::Metadata("gone".into())] {
             let error = s3(error);

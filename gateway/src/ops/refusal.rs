@@ -8,6 +8,7 @@ use super::dates::http_date;
 use crate::keys::KeyError;
 use crate::transfer::{AccessError, ReadError, SourceError, WriteError};
 use std::borrow::Cow;
+use tenfour_access::directory::printable;
 use tenfour_metadata::api::ClusterRefusal;
 pub use tenfour_types::native::Retry;
 use tenfour_types::{VersionId, native};
@@ -28,7 +29,11 @@ pub struct Refusal {
 impl Refusal {
     /// With a code whose HTTP status is S3's own.
     pub fn new(code: impl Into<Cow<'static, str>>, message: impl Into<Cow<'static, str>>) -> Self {
-        let (code, message) = (code.into(), message.into());
+        let (code, mut message) = (code.into(), message.into());
+        // Messages quote the request, and clients cannot parse XML with these characters.
+        if message.contains(|character| matches!(character, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}')) {
+            message = Cow::Owned(printable(&message).into_owned());
+        }
         Self { code, status: None, message, headers: Vec::new(), retry: Retry::Never }
     }
     /// The S3 code.
