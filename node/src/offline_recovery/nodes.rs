@@ -104,7 +104,7 @@ async fn targets_of(
             Ok(peer) => peer,
             Err(error) => {
                 why = format!(
-                    "{endpoint}: {error}; if its process runs, it may be of an earlier version: restart it with this one"
+                    "{endpoint}: {error}; a node offers its backups 10 s after it started without metadata, and only if it runs this version"
                 );
                 continue;
             }
