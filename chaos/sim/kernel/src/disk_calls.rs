@@ -67,6 +67,8 @@ pub fn answer(number: libc::c_long, arguments: [usize; 6]) -> Option<Answer> {
         libc::SYS_fstat => on(descriptor, |world, inode| status(world, inode, b)),
         libc::SYS_newfstatat => on_path(descriptor, b, |world, inode| status(world, inode, c)),
         libc::SYS_stat | libc::SYS_lstat => on_path(here, a, |world, inode| status(world, inode, b)),
+        // When its first `statx` fails, the standard library passes a null path to find out whether the call exists.
+        libc::SYS_statx if b == 0 => told(Err(libc::EFAULT)),
         libc::SYS_statx => on_path(descriptor, b, |world, inode| extended_status(world, inode, e)),
         libc::SYS_statfs => on_path(here, a, |world, inode| room(world, inode, b)),
         libc::SYS_fstatfs => on(descriptor, |world, inode| room(world, inode, b)),
