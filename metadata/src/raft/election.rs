@@ -43,6 +43,9 @@ pub(super) async fn stand(
             // Others may have elected one of the two meanwhile, who is heard of at once.
             tokio::time::sleep(heartbeat / 2).await;
         }
+        if pulse.failure().is_some() {
+            continue;
+        }
         if let Some(left) = left {
             let may_stand = has_returned(&raft, left);
             raft.runtime_config().elect(may_stand);

@@ -175,6 +175,10 @@ impl Pulse {
 
     /// Where this replica leads, and all members that are connected know these heartbeats: what it says, and to whom. Has openraft do what is left.
     fn beat(&self) -> Option<(GroupHeartbeat, Peers)> {
+        if self.failure().is_some() {
+            // The core may have outlived the failed task. Without ticks it sends no heartbeats and starts no election.
+            self.raft.runtime_config().tick(false);
+        }
         if self.hangs() {
             return None;
         }
