@@ -210,7 +210,7 @@ pub const SESSION_CLAIMS: [&str; 4] = ["sub", "aud", "oaud", "amr"];
 /// Prefixes of keys that are not an identity provider's.
 const SERVICES: [&str; 5] = ["aws", "s3", "iam", "sts", "kms"];
 
-/// Which S3 requests have a condition key.
+/// The S3 requests that supply a condition key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Availability {
     /// Requests for any action may have it.

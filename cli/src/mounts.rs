@@ -53,7 +53,7 @@ fn unescaped(text: &str) -> String {
 
 /// The file system that holds a folder.
 pub fn mount_of<'a>(mounts: &'a [Mount], folder: &Path) -> Option<&'a Mount> {
-    // Of several at the same point, the last one covers the others.
+    // The last mount at a mount point hides the earlier ones.
     mounts
         .iter()
         .filter(|mount| folder.starts_with(&mount.point))

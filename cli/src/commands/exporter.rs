@@ -24,7 +24,7 @@ use tokio::time::timeout;
 
 /// Metadata has so long to answer a scrape; Prometheus waits for ten seconds unless it is told otherwise.
 const ANSWER_WITHIN: Duration = Duration::from_secs(8);
-/// Of that, for heartbeats, and again for stripes with misplaced shards. Not scaled, since Prometheus's timeout is not.
+/// Timeout of each step of a scrape: waiting for heartbeats, and scanning for misplaced shards. Not scaled, since Prometheus's timeout is not.
 const STEP_WITHIN: Duration = Duration::from_secs(3);
 /// And for what buckets hold.
 const BUCKETS_WITHIN: Duration = Duration::from_millis(500);

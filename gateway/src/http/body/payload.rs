@@ -109,7 +109,7 @@ pub struct FormFile {
     pub scanner: FileScanner,
     /// The unread rest.
     pub body: Incoming,
-    /// Of the request's connection.
+    /// The intake state of the request's connection.
     pub intake: Intake,
 }
 

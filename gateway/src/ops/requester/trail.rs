@@ -7,11 +7,11 @@ use tenfour_access::Decision;
 /// One authorization decision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Verdict {
-    /// Who asked, as policies name it.
+    /// The requester, as policies name it.
     pub principal: String,
-    /// What for, such as `s3:GetObject`.
+    /// The action, such as `s3:GetObject`.
     pub action: String,
-    /// Of what, such as `arn:aws:s3:::bucket/key`.
+    /// The resource ARN, such as `arn:aws:s3:::bucket/key`.
     pub resource: String,
     /// Whether it may be done, and why.
     pub decision: Decision,
