@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::client::{WebPkiServerVerifier, verify_server_name};
-use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::crypto::aws_lc_rs;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
@@ -63,7 +63,7 @@ pub(crate) fn config(ca_bundle: Option<&Path>) -> Result<ClientConfig, ClientErr
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(known.iter().cloned());
     #[expect(deprecated, reason = "what it lacks is key exchange that withstands quantum computers")]
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(aws_lc_rs::default_provider());
     let of_roots = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build();
     let of_roots = of_roots.map_err(|error| {
         let told = format!("no certificate can be verified: {error}. Name a file with those to trust.");

@@ -18,7 +18,7 @@ use std::time::Duration;
 use tenfour_types::Scaled as _;
 use thiserror::Error;
 use tokio::time::timeout;
-use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::crypto::aws_lc_rs;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use webhook::Webhook;
 
@@ -201,7 +201,7 @@ fn tls_config() -> Result<ClientConfig, SendError> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     #[expect(deprecated, reason = "what it lacks is key exchange that withstands quantum computers")]
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(aws_lc_rs::default_provider());
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     Ok(config.map_err(SendError::new)?.with_root_certificates(roots).with_no_client_auth())
 }

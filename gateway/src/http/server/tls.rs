@@ -12,7 +12,7 @@ use thiserror::Error;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{self, ServerConfig};
@@ -145,7 +145,7 @@ pub async fn secured(stream: TcpStream, tls: Option<Arc<Tls>>) -> io::Result<Str
 /// The one that a C compiler builds in seconds. What it lacks is key exchange that withstands quantum computers.
 #[expect(deprecated, reason = "for that lack only")]
 fn cryptography() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
+    Arc::new(aws_lc_rs::default_provider())
 }
 
 async fn refuse<T>(mut stream: TcpStream) -> io::Result<T> {
