@@ -6,7 +6,7 @@
 //! into the error state, where everything else is flushed. An operation owns its memory until it completes: dropping a
 //! future stops a wait, never a transfer.
 //!
-//! Three providers share one engine and one conformance suite (`tests/conformance.rs`): `shm` for processes of one host, `verbs` for
+//! Three providers share one engine and one conformance suite (`tests/rdma/conformance.rs`): `shm` for processes of one host, `verbs` for
 //! RDMA devices (cargo feature `verbs`) and `tcp` for everything else. The heads of their modules draw every byte that they exchange,
 //! and tell what each can and cannot enforce.
 //!

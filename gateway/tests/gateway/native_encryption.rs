@@ -1,6 +1,6 @@
 //! S3 over RDMA where the network is not trusted: what somebody between a client and the gateway reads over TCP, and what he can do.
 
-#[path = "../../../rdma/tests/common/recorder.rs"]
+#[path = "../../../rdma/tests/rdma/recorder.rs"]
 mod recorder;
 
 use crate::native_front::{ALICE, model, store};

@@ -1,11 +1,6 @@
 //! A domain that carries several providers: one pool, a connection of each.
-#![allow(clippy::unwrap_used)] // The helpers of tests are tests too.
 
-#[macro_use]
-#[allow(unused_macros)] // The other suites use it.
-mod common;
-
-use common::{LONG, POOL_BYTES, endpoint, frozen, pattern, soon, tunables};
+use crate::common::{self, LONG, POOL_BYTES, endpoint, frozen, pattern, soon, tunables};
 use tenfour_rdma::{
     Advertised, ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig, Endpoint,
     ListenAt, ListenError, Listener, OpenError, Provider,

@@ -1,11 +1,7 @@
 //! What every provider refuses, and what becomes of both ends then.
-#![allow(clippy::unwrap_used)] // The helpers of tests are tests too.
 
-#[macro_use]
-mod common;
-
+use crate::common::{Fabric, LONG, endpoint, eventually, frozen, open, pattern, rounds, slow, tunables};
 use bytes::Bytes;
-use common::{Fabric, LONG, endpoint, eventually, frozen, open, pattern, rounds, slow, tunables};
 use std::time::Duration;
 use tenfour_rdma::{
     ClusterKey, ConnectError, ConnectOptions, Connection, ConnectionError, GrantError, HandshakeError,

@@ -1,13 +1,9 @@
 //! The fabric between real processes: peers that are killed, that pause, and that wake late.
 //!
 //! The peer is this very test binary, started again with `TENFOUR_FABRIC_PEER` set.
-#![allow(clippy::unwrap_used)] // The helpers of tests are tests too.
 
-#[macro_use]
-mod common;
-
+use crate::common::{self, LONG, endpoint, eventually, frozen, open, pattern, rounds, slow, soon};
 use bytes::Bytes;
-use common::{LONG, endpoint, eventually, frozen, open, pattern, rounds, slow, soon};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
@@ -33,7 +29,7 @@ impl Parent {
         let domain = open(provider, &ClusterKey::from_bytes(KEY), "parent", tunables);
         let mut listener = domain.listen(&endpoint(provider, &folder)).await.unwrap();
         let child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "peer", "--nocapture", "--test-threads=1"])
+            .args(["--exact", "processes::peer", "--nocapture", "--test-threads=1"])
             .env(PEER, format!("{role} {}", listener.local_endpoint()))
             .stdout(Stdio::null())
             .spawn()

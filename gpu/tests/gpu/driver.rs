@@ -1,10 +1,6 @@
-//! The driver calls of `src/ffi`, against a `libcuda.so` that this test compiles: `driver/cuda.cpp`, strict, and without a GPU.
+//! The driver calls of `src/ffi`, against a `libcuda.so` that this test compiles: `tests/driver/cuda.cpp`, strict, and without a GPU.
 //!
 //! A library is found by where the loader looks when a process starts, so the tests run in a process of their own.
-#![allow(clippy::unwrap_used)] // The helpers of tests are tests too.
-
-#[allow(dead_code)] // What takes the speed of a GPU is only in `device.rs`.
-mod on_device;
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -13,31 +9,31 @@ mod without_a_gpu {
     #[test]
     #[ignore = "wants the driver of the test below"]
     fn encode_at_many_lengths_from_many_threads() {
-        super::on_device::encode_at_many_lengths_from_many_threads();
+        crate::on_device::encode_at_many_lengths_from_many_threads();
     }
 
     #[test]
     #[ignore = "wants the driver of the test below"]
     fn every_loss_pattern() {
-        super::on_device::every_loss_pattern();
+        crate::on_device::every_loss_pattern();
     }
 
     #[test]
     #[ignore = "wants the driver of the test below"]
     fn registered_memory_is_read_where_it_is() {
-        super::on_device::registered_memory_is_read_where_it_is();
+        crate::on_device::registered_memory_is_read_where_it_is();
     }
 
     #[test]
     #[ignore = "wants the driver of the test below"]
     fn memory_of_the_device() {
-        super::on_device::memory_of_the_device();
+        crate::on_device::memory_of_the_device();
     }
 
     #[test]
     #[ignore = "wants the driver of the test below"]
     fn both_sides_are_measured() {
-        super::on_device::both_sides_are_measured();
+        crate::on_device::both_sides_are_measured();
     }
 }
 

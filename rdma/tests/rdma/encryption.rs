@@ -1,15 +1,8 @@
 //! What somebody between two ends of the fabric over TCP reads, and what becomes of a connection when he changes it.
-#![allow(clippy::unwrap_used)] // The helpers of tests are tests too.
 
-#[macro_use]
-#[allow(unused_macros)] // The other suites use it.
-mod common;
-#[path = "common/recorder.rs"]
-mod recorder;
-
+use crate::common::{self, LONG, POOL_BYTES, frozen, pattern, soon};
+use crate::recorder::Recorder;
 use bytes::Bytes;
-use common::{LONG, POOL_BYTES, frozen, pattern, soon};
-use recorder::Recorder;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tenfour_rdma::{

@@ -1,5 +1,4 @@
 //! What every test of the fabric needs: two domains and connections between them, on a provider of choice.
-#![allow(dead_code)] // Each test binary uses its part.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -16,24 +15,24 @@ macro_rules! on_every_provider {
     ($($case:ident),* $(,)?) => {
         mod shm {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn $case() { super::common::soon(super::$case(super::Provider::Shm)).await; })*
+            async fn $case() { crate::common::soon(super::$case(super::Provider::Shm)).await; })*
         }
         mod tcp {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn $case() { super::common::soon(super::$case(super::Provider::Tcp)).await; })*
+            async fn $case() { crate::common::soon(super::$case(super::Provider::Tcp)).await; })*
         }
         mod tcp_encrypted {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn $case() {
-                super::common::soon(super::common::encrypted(super::$case(super::Provider::Tcp))).await;
+                crate::common::soon(crate::common::encrypted(super::$case(super::Provider::Tcp))).await;
             })*
         }
-        /// In a virtual machine that has a device: `tools/with-rxe -- target/release/deps/conformance-… --ignored`.
+        /// In a virtual machine that has a device: `tools/with-rxe -- target/release/deps/rdma-… --ignored verbs::`.
         #[cfg(feature = "verbs")]
         mod verbs {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             #[ignore = "needs an RDMA device: tools/with-rxe"]
-            async fn $case() { super::common::soon(super::$case(super::Provider::Verbs)).await; })*
+            async fn $case() { crate::common::soon(super::$case(super::Provider::Verbs)).await; })*
         }
     };
 }

@@ -1,13 +1,9 @@
 //! What every provider does, told once: the operations that succeed.
 //!
 //! A provider joins in `on_every_provider!`; the refusals are in `conformance_refusals.rs`.
-#![allow(clippy::unwrap_used)] // The helpers of tests are tests too.
 
-#[macro_use]
-mod common;
-
+use crate::common::{self, Fabric, LONG, frozen, pattern, rounds, slowness, soon};
 use bytes::Bytes;
-use common::{Fabric, LONG, frozen, pattern, rounds, slowness, soon};
 use tenfour_rdma::{Connection, Grant, GrantError, Open, OperationError, Provider, Received, Remote};
 
 on_every_provider!(

@@ -1,5 +1,4 @@
 //! `tenfour-chaos split`, with few objects: the same command shows it for 20 million (`docs/TESTING.md`).
-#![allow(clippy::unwrap_used)] // Also in the helpers, which are no tests themselves.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,8 +1,6 @@
 //! On a CUDA device, with the feature `gpu-tests`: that it is used, and that its bytes are those of the reference.
-#![cfg(feature = "gpu-tests")]
-#![allow(clippy::unwrap_used)] // The helpers of tests are tests too.
 
-mod on_device;
+use crate::on_device;
 
 #[test]
 fn encode_at_many_lengths_from_many_threads() {

@@ -1,5 +1,4 @@
 //! The reader of disks finds what is there, what is damaged, what is missing and what nobody named, on real targets.
-#![allow(clippy::unwrap_used)] // Also in the helpers, which are no tests themselves.
 
 use std::path::Path;
 use std::sync::Arc;

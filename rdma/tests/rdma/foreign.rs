@@ -1,12 +1,8 @@
 //! Queue pairs that are connected by hand: what they move, what they refuse, and that nothing of them is left.
 // In a build without verbs what is dropped here holds nothing.
 #![allow(clippy::drop_non_drop)]
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
-#[allow(unused_macros, reason = "each test binary uses its part of what they share")]
-mod common;
-
-use common::{eventually, pattern, slowness, soon};
+use crate::common::{eventually, pattern, slowness, soon};
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;

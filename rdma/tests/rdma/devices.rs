@@ -1,13 +1,7 @@
 //! What connections over an RDMA device ask of the machine, and what becomes of a listener whose device is taken away.
-#![cfg(feature = "verbs")]
-#![allow(clippy::unwrap_used)] // The helpers of tests are tests too.
-
-#[allow(unused_macros)] // The other suites use it.
-#[macro_use]
-mod common;
 
 mod verbs {
-    use super::common::{Fabric, LONG, frozen, open, pattern, soon, tunables};
+    use crate::common::{Fabric, LONG, frozen, open, pattern, soon, tunables};
     use std::process::Command;
     use std::time::Duration;
     use tenfour_rdma::{ClusterKey, ConnectOptions, Endpoint, ListenAt, Provider};

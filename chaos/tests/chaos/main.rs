@@ -1,0 +1,6 @@
+//! Tests of the chaos harness itself.
+#![allow(clippy::unwrap_used)] // Test helpers may panic too.
+
+mod checkers;
+mod disks;
+mod split;

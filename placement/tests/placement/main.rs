@@ -1,0 +1,5 @@
+//! Integration tests of placement.
+
+mod difference;
+mod growth;
+mod properties;

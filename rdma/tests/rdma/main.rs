@@ -1,0 +1,15 @@
+//! Integration tests of the fabric, on every provider.
+#![allow(clippy::unwrap_used)] // Test helpers may panic too.
+
+#[macro_use]
+mod common;
+
+mod conformance;
+mod conformance_refusals;
+#[cfg(feature = "verbs")]
+mod devices;
+mod encryption;
+mod foreign;
+mod processes;
+mod recorder;
+mod several_providers;
