@@ -18,7 +18,8 @@ const DAMAGES: usize = if cfg!(miri) { 1 } else { 24 };
 
 /// Replays the corpus of `target` through `check`; `seeds` are real encodings, by name.
 pub(crate) fn replay(target: &str, check: fn(&[u8]) -> bool, seeds: &[(&str, Vec<u8>)]) {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz");
+    let mut candidates = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().map(|dir| dir.join("fuzz"));
+    let root = candidates.find(|dir| dir.is_dir()).expect("fuzz/ in the workspace root");
     let program = root.join(format!("fuzz_targets/{target}.rs"));
     assert!(program.is_file(), "{} is missing: nothing fuzzes {target}", program.display());
     let corpus = root.join("corpus").join(target);

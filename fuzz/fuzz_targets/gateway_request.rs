@@ -1,6 +1,6 @@
-//! Fuzzes `tenfour_gateway::http::fuzz::request`, which says what must hold.
+//! Fuzzes `tenfour_s3::fuzz::request`, which says what must hold.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    tenfour_gateway::http::fuzz::request(bytes);
+    tenfour_s3::fuzz::request(bytes);
 });

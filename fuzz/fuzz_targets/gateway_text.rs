@@ -1,6 +1,6 @@
-//! Fuzzes `tenfour_gateway::http::fuzz::text`, which says what must hold.
+//! Fuzzes `tenfour_s3::fuzz::text`, which says what must hold.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    tenfour_gateway::http::fuzz::text(bytes);
+    tenfour_s3::fuzz::text(bytes);
 });

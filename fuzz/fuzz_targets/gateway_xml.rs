@@ -1,6 +1,6 @@
-//! Fuzzes `tenfour_gateway::http::fuzz::xml`, which says what must hold.
+//! Fuzzes `tenfour_s3::fuzz::xml`, which says what must hold.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    tenfour_gateway::http::fuzz::xml(bytes);
+    tenfour_s3::fuzz::xml(bytes);
 });

@@ -2,27 +2,22 @@
 
 use crate::Gateway;
 use crate::commit::{CommitError, QueryError};
-use crate::events::EventTargets;
-use crate::get::ObjectReader;
-use crate::keys::Keys;
-use crate::ops::encryption::EncryptionRules;
-use crate::ops::{Backend, IndexGroup, OpError, Operated};
-use crate::transfer::{
-    Authorise, Destination, OpenBucket, ReadError, Reading, Source, Stored, Wanted, WriteError,
-};
+use tenfour_outbound::events::EventTargets;
+use tenfour_kms::Keys;
+use tenfour_ops::encryption::EncryptionRules;
+use tenfour_ops::{Backend, IndexGroup, MakeCommand, MakeQuery, OpError, Operated};
+use tenfour_ops::transfer::{Authorise, Destination, OpenBucket, ReadError, Reading, Source, Stored, Wanted, WriteError};
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata::MetadataError;
 use tenfour_metadata::api::cluster::ClusterDone;
 use tenfour_metadata::api::index::{IndexDone, VersionPage, VersionsRequest};
 use tenfour_metadata::api::{
-    ClusterCommand, Config, IndexAnswer, IndexCommand, IndexQuery, IndexRefusal, ListPage, ListRequest,
+    ClusterCommand, Config, IndexAnswer, ListPage, ListRequest,
 };
-use tenfour_types::{CommandId, ConfigVersion, Level, MetaGroupId, ObjectKey, VersionRef};
+use tenfour_types::{ConfigVersion, Level, MetaGroupId, ObjectKey, VersionRef};
 
+#[async_trait::async_trait]
 impl Backend for Gateway {
-    type Body = ObjectReader;
-
     fn memory_bytes(&self) -> usize {
         self.free_bytes()
     }
@@ -71,11 +66,11 @@ impl Backend for Gateway {
         metadata.wait_for_time(metadata.group_of(bucket.id, key), at_ms).await
     }
 
-    async fn put<S: Source>(
+    async fn put(
         &self,
         who: &dyn Authorise,
         to: Destination,
-        source: &mut S,
+        source: &mut dyn Source,
     ) -> Result<Stored, WriteError> {
         self.admit(who, &to, source.size()).await?;
         Gateway::put(self, who, to, source).await
@@ -87,26 +82,20 @@ impl Backend for Gateway {
         key: &ObjectKey,
         version: Option<VersionRef>,
         wanted: Wanted,
-    ) -> Result<Reading<ObjectReader>, ReadError> {
-        self.get_version(who, key, version, wanted).await
+    ) -> Result<Reading, ReadError> {
+        self.get_version(who, key, version, wanted).await.map(Reading::boxed)
     }
 
-    async fn commit<F>(&self, who: &dyn Authorise, key: &ObjectKey, command: F) -> Result<IndexDone, OpError>
-    where
-        F: Fn(&OpenBucket, CommandId) -> IndexCommand + Send + Sync,
-    {
+    async fn commit(&self, who: &dyn Authorise, key: &ObjectKey, command: &MakeCommand<'_>) -> Result<IndexDone, OpError> {
         Ok(Gateway::commit(self, who, key, command).await?)
     }
 
-    async fn query<F>(
+    async fn query(
         &self,
         who: &dyn Authorise,
         group: IndexGroup<'_>,
-        query: F,
-    ) -> Result<IndexAnswer, OpError>
-    where
-        F: Fn(&OpenBucket) -> IndexQuery + Send + Sync,
-    {
+        query: &MakeQuery<'_>,
+    ) -> Result<IndexAnswer, OpError> {
         let ask = |bucket: &OpenBucket| {
             let group = match group {
                 IndexGroup::OfKey(key) => self.metadata().group_of(bucket.id, key),
@@ -142,16 +131,6 @@ impl Backend for Gateway {
     }
 }
 
-impl From<MetadataError> for OpError {
-    fn from(error: MetadataError) -> Self {
-        match error {
-            MetadataError::OutcomeUnknown => Self::OutcomeUnknown,
-            MetadataError::Level { .. } => Self::NotYet(error.to_string()),
-            other => Self::Metadata(other.to_string()),
-        }
-    }
-}
-
 impl From<QueryError> for OpError {
     fn from(error: QueryError) -> Self {
         match error {
@@ -168,27 +147,6 @@ impl From<CommitError> for OpError {
             CommitError::Refused(refusal) => refusal.into(),
             CommitError::Metadata(why) => Self::Metadata(why),
             CommitError::OutcomeUnknown => Self::OutcomeUnknown,
-        }
-    }
-}
-
-impl From<IndexRefusal> for OpError {
-    fn from(refusal: IndexRefusal) -> Self {
-        match refusal {
-            IndexRefusal::PreconditionFailed => Self::PreconditionFailed,
-            IndexRefusal::NoSuchKey => Self::NoSuchKey,
-            IndexRefusal::NoSuchUpload => Self::NoSuchUpload,
-            IndexRefusal::NoSuchVersion => Self::Read(ReadError::NoSuchVersion),
-            IndexRefusal::IsMarker => Self::IsMarker,
-            IndexRefusal::Locked => Self::Locked,
-            IndexRefusal::InvalidPart(number) => Self::InvalidPart(number),
-            IndexRefusal::InvalidPartOrder => Self::InvalidPartOrder,
-            IndexRefusal::PartTooSmall(number) => Self::PartTooSmall(number),
-            // It may open again, when it is found not to be empty.
-            IndexRefusal::BucketClosed => Self::BucketClosing,
-            // Its reply is no longer known.
-            IndexRefusal::BelowWatermark => Self::OutcomeUnknown,
-            other => Self::Metadata(other.to_string()),
         }
     }
 }

@@ -10,7 +10,7 @@
 //! Invariant: entries, with those that were evicted while somebody still sends them, are never more than the capacity, but for one entry
 //! of each thread; and no byte leaves that does not match the checksum that it was taken in with.
 
-use crate::counters::{Counters, count};
+use tenfour_ops::counters::{Counters, count};
 use bytes::Bytes;
 use quick_cache::sync::Cache as Table;
 use quick_cache::{OptionsBuilder, Weighter};

@@ -6,8 +6,8 @@
 
 use crate::gateway::Gateway;
 use crate::points;
-use crate::trace;
-use crate::transfer::{AccessError, Authorise, OpenBucket};
+use tenfour_ops::trace;
+use tenfour_ops::transfer::{AccessError, Authorise, OpenBucket};
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata::api::index::{IndexAnswerAt, IndexDone};

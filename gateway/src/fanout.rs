@@ -8,14 +8,14 @@ mod absent;
 mod placement;
 mod substitutes;
 
-use crate::counters::count;
+use tenfour_ops::counters::count;
 use crate::memory::{Lent, Spare};
 use crate::nodes::{Credit, Failure, Inbox, StoreAnswer, Stored};
 use crate::points;
 use crate::shared::Shared;
 use crate::stripe::{Addressed, Encoded, StripeError};
-use crate::trace::{self, Shard};
-use crate::transport::Transports;
+use tenfour_ops::trace::{self, Shard};
+use tenfour_ops::transport::Transports;
 use placement::{Placement, Reserved};
 use std::collections::VecDeque;
 use std::future::Future;

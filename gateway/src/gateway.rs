@@ -3,16 +3,16 @@
 //! It holds no state that cannot be lost: a lease, caches with their versions, connections. Everything here is cheap to clone.
 
 use crate::cache::Cache;
-use crate::counters::Counters;
+use tenfour_ops::counters::Counters;
 use crate::etag::{EtagKind, Etags};
-use crate::events::{EventTargets, EventsConfig, EventsConfigError};
-use crate::keys::service::ServiceConfigError;
-use crate::keys::{Keys, KeysConfig};
+use tenfour_outbound::events::{EventTargets, EventsConfig, EventsConfigError};
+use tenfour_kms::service::ServiceConfigError;
+use tenfour_kms::{Keys, KeysConfig};
 use crate::latency::Latency;
 use crate::memory::Memory;
 use crate::nodes::{Nodes, NodesConfig};
-use crate::ops::encryption::EncryptionRules;
-use crate::ops::lifecycle::DAY;
+use tenfour_ops::encryption::EncryptionRules;
+use tenfour_ops::lifecycle::DAY;
 use crate::pack::Packer;
 use crate::readiness::Readiness;
 use crate::shared::{Renewal, Shared};

@@ -8,12 +8,12 @@ mod holders;
 mod plan;
 mod rebuild;
 
-use crate::counters::count;
+use tenfour_ops::counters::count;
 use crate::memory::Exhausted;
 use crate::nodes::{Failure, FetchAnswer, Inbox, Link, View};
 use crate::shared::Shared;
-use crate::trace;
-use crate::transport::Transports;
+use tenfour_ops::trace;
+use tenfour_ops::transport::Transports;
 use bytes::Bytes;
 use holders::{PassedOver, SecondLooks};
 use plan::{Need, Shard, Step};

@@ -11,14 +11,14 @@ mod version;
 
 use crate::cache::{self, CACHED_BYTES_MAX};
 use crate::commit::QueryError;
-use crate::counters::count;
+use tenfour_ops::counters::count;
 use crate::gateway::Gateway;
 use crate::gather::{Gather, GatherError};
 use crate::memory::PACKAGES_AT_ONCE;
 use crate::memory::readahead_pool::Pooled;
-use crate::trace;
-use crate::transfer::{Authorise, OpenBucket, ReadError, Reading, Sink, Wanted};
-use crate::transport::Transports;
+use tenfour_ops::trace;
+use tenfour_ops::transfer::{Authorise, OpenBucket, ReadError, Reading, Sink, Wanted};
+use tenfour_ops::transport::Transports;
 use bytes::Bytes;
 use encrypted::{Lock, Packages, whole_packages};
 use held::Held;
@@ -165,6 +165,7 @@ pub struct ObjectReader {
     held: Held,
 }
 
+#[async_trait::async_trait]
 impl Sink for ObjectReader {
     async fn next(&mut self) -> Option<Result<Bytes, ReadError>> {
         self.go_on();

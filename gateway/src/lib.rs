@@ -1,55 +1,37 @@
-//! The gateway: S3 over HTTP and over RDMA, the PUT and GET pipelines, and the fan-out to fourteen nodes.
+//! The gateway's data path: PUT and GET, the fan-out to fourteen nodes, the gather, packing of small objects, and the cache.
+//!
+//! Start with `put.rs` and `get.rs`, which list their protocols step by step. The front ends in `api/` reach them through
+//! [`tenfour_ops::Backend`], which [`Gateway`] implements. Background work is in [`jobs`].
 
-mod acls;
-pub mod audit;
 mod backend;
-mod backup;
 mod cache;
 pub mod commit;
-pub mod counters;
-mod delivery;
-pub mod doors;
-mod duties;
-pub mod encrypt;
 mod etag;
-pub mod events;
 mod fanout;
 mod gateway;
 mod gather;
 mod get;
-pub mod http;
-pub mod keys;
+pub mod jobs;
 mod latency;
-mod lifecycle;
 mod memory;
 mod nodes;
-pub mod notification;
-pub mod ops;
 mod pack;
-mod percent;
 pub mod points;
 mod put;
 mod quota;
-pub mod rdma;
 mod readiness;
-mod repack;
-pub mod sessions;
 mod shared;
 mod single_flight;
 mod stripe;
-pub mod tls_client;
-pub mod trace;
-pub mod transfer;
-pub mod transport;
 mod usage;
 mod verify;
 
-pub use backup::{BackupError, BackupKeeper};
-pub use delivery::EventDelivery;
+pub use jobs::backup::{BackupError, BackupKeeper};
+pub use jobs::delivery::EventDelivery;
 pub use etag::EtagKind;
 pub use gateway::{
     CACHE_BYTES_DEFAULT, Gateway, GatewayConfig, POOL_BYTES_DEFAULT, POOL_BYTES_MIN, StartError,
 };
 pub use get::ObjectReader;
-pub use lifecycle::LifecycleKeeper;
-pub use repack::Repacker;
+pub use jobs::lifecycle::LifecycleKeeper;
+pub use jobs::repack::Repacker;

@@ -11,14 +11,14 @@
 mod flights;
 mod layout;
 
-use crate::counters::count;
+use tenfour_ops::counters::count;
 use crate::fanout::{FanoutError, FullWidth, fan_out};
 use crate::points;
 use crate::shared::Shared;
 use crate::stripe::{Filling, memory_of};
-use crate::trace::{self, Trace};
-use crate::transfer::WriteError;
-use crate::transport::Transports;
+use tenfour_ops::trace::{self, Trace};
+use tenfour_ops::transfer::WriteError;
+use tenfour_ops::transport::Transports;
 use flights::Flights;
 use layout::{Layout, SHORT_BYTES_MAX, lay_out};
 use parking_lot::Mutex;

@@ -13,19 +13,19 @@ mod rest;
 mod small;
 
 use crate::commit::{Authorised, CommitError, QueryError};
-use crate::counters::count;
+use tenfour_ops::counters::count;
 use crate::etag::{Taker, Unhashed, Wish};
 use crate::fanout::{FanoutError, FullWidth, fan_out};
 use crate::gateway::Gateway;
-use crate::ops::attributes::{self, split};
-use crate::ops::now_ms;
+use tenfour_ops::attributes::{self, split};
+use tenfour_ops::now_ms;
 use crate::pack::Flight;
 use crate::points;
 use crate::shared::Shared;
 use crate::stripe::{Addressed, Encoded, memory_of};
-use crate::trace;
-use crate::transfer::{AccessError, Authorise, Destination, OpenBucket, Source, Stored, Summary, WriteError};
-use crate::transport::Transports;
+use tenfour_ops::trace;
+use tenfour_ops::transfer::{AccessError, Authorise, Destination, OpenBucket, Source, Stored, Summary, WriteError};
+use tenfour_ops::transport::Transports;
 use futures::StreamExt as _;
 use futures::future::poll_fn;
 use futures::stream::FuturesUnordered;
@@ -50,11 +50,11 @@ const WRITING_MAX: usize = 2;
 impl Gateway {
     /// Stores an object or a part. When this returns, it is durable and visible; when it fails, nothing is, unless the error
     /// says that the outcome is unknown. Dropping the future leaves only garbage, which is collected.
-    pub async fn put<S: Source>(
+    pub async fn put(
         &self,
         who: &dyn Authorise,
         to: Destination,
-        source: &mut S,
+        source: &mut dyn Source,
     ) -> Result<Stored, WriteError> {
         check(&to, source.size())?;
         if let Destination::Object { headers, .. } = &to {
@@ -76,10 +76,10 @@ impl Gateway {
     }
 
     /// Steps 1 to 6: makes the bytes durable in stripes of a metadata group, without committing them.
-    pub(crate) async fn write_stripes<S: Source>(
+    pub(crate) async fn write_stripes(
         &self,
         group: MetaGroupId,
-        source: &mut S,
+        source: &mut dyn Source,
     ) -> Result<(Summary, Durable), WriteError> {
         let shared = &*self.shared;
         let key = source.data_key().cloned();

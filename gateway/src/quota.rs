@@ -6,7 +6,7 @@
 
 use crate::commit::{CommitError, QueryError};
 use crate::gateway::Gateway;
-use crate::transfer::{AccessError, Authorise, Destination, OpenBucket, WriteError};
+use tenfour_ops::transfer::{AccessError, Authorise, Destination, OpenBucket, WriteError};
 use crate::usage::{Scope, Seen};
 use std::time::Duration;
 use tenfour_metadata::api::cluster::Quota;

@@ -1,13 +1,13 @@
 //! What the pipelines of a gateway share: the handle of the metadata service and the lease, connections to the nodes, memory, the cache, counters.
 
 use crate::cache::Cache;
-use crate::counters::Counters;
+use tenfour_ops::counters::Counters;
 use crate::etag::Etags;
-use crate::events::EventTargets;
-use crate::keys::Keys;
+use tenfour_outbound::events::EventTargets;
+use tenfour_kms::Keys;
 use crate::memory::Memory;
 use crate::nodes::Nodes;
-use crate::ops::encryption::EncryptionRules;
+use tenfour_ops::encryption::EncryptionRules;
 use crate::usage::KnownUsage;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;

@@ -1,8 +1,8 @@
 //! Deletes a key after a waiting time, which begins and ends by the cluster's time.
 
-use super::KeyError;
-use super::home::{Home, change};
-use super::keyring::{Documents, KeyState, Keyring, NOT_YET};
+use crate::KeyError;
+use crate::home::{Home, change};
+use crate::keyring::{Documents, KeyState, Keyring, NOT_YET};
 use std::time::Duration;
 use tenfour_types::Scaled;
 use tokio::time::{Instant, sleep};
@@ -54,7 +54,7 @@ async fn gone_on(home: &dyn Home, before: Option<u64>, patience: Duration) -> Re
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keys::home::Transient;
+    use crate::home::Transient;
     use async_trait::async_trait;
     use parking_lot::Mutex;
     use std::sync::Arc;

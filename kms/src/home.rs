@@ -1,7 +1,7 @@
 //! Where the keyring's documents are, and how they are changed: decided over the newest version, and done if it still is the newest.
 
-use super::keyring::{Documents, Keyring};
-use super::{KeyError, now_s};
+use crate::keyring::{Documents, Keyring};
+use crate::{KeyError, now_s};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use std::sync::Arc;

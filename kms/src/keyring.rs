@@ -3,8 +3,8 @@
 //! Everything here is decided over one version of the documents; [`super::home`] has it done. Fields may be added; what an older document lacks is
 //! empty.
 
-use super::KeyError;
-use super::master::{MasterKey, MasterKeys};
+use crate::KeyError;
+use crate::master::{MasterKey, MasterKeys};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,3 +1,5 @@
+//! Key management. Start with [`Keys`].
+//!
 //! Data keys of objects: made when one is stored, wrapped by who has the key for that, and unwrapped when it is read.
 //!
 //! The cluster's own keys are a [`keyring`] among IAM's documents, sealed by [`master`] keys that the gateways are given. Each use opens what it

@@ -1,9 +1,9 @@
 //! What keys promise, over a keyring in memory.
 
-use super::home::change;
-use super::keyring::{DEFAULT_KEY, Documents, KeyState, Keyring};
-use super::master::MasterKeys;
-use super::*;
+use crate::home::change;
+use crate::keyring::{DEFAULT_KEY, Documents, KeyState, Keyring};
+use crate::master::MasterKeys;
+use crate::*;
 use async_trait::async_trait;
 
 const OLD: &str = "0101010101010101010101010101010101010101010101010101010101010101";

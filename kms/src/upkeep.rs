@@ -1,7 +1,7 @@
 //! What has to be done about keys as time passes: what was cached long enough is cleared, and keys are removed whose waiting time is over.
 
-use super::keyring::Keyring;
-use super::{KeyError, Keys, home};
+use crate::keyring::Keyring;
+use crate::{KeyError, Keys, home};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tenfour_types::Scaled as _;

@@ -1,9 +1,9 @@
 //! Answers of the query protocol. All text is escaped as it is written.
 
-use super::service::Service;
-use crate::http::errors::{Refusal, s3};
-use crate::http::response::xml;
-use crate::ops::OpError;
+use crate::service::Service;
+use tenfour_s3::errors::{Refusal, s3};
+use tenfour_s3::response::xml;
+use tenfour_ops::OpError;
 use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};

@@ -1,10 +1,10 @@
 //! A call as those who answer it see it.
 
-use super::answer::ApiError;
-use super::service::Service;
-use crate::ops::dates::iso_date;
-use crate::ops::now_ms;
-use crate::ops::requester::{Arrival, Requester};
+use crate::answer::ApiError;
+use crate::service::Service;
+use tenfour_ops::dates::iso_date;
+use tenfour_ops::now_ms;
+use tenfour_ops::requester::{Arrival, Requester};
 use hyper::header;
 use hyper::http::request::Parts;
 use std::collections::HashMap;

@@ -1,8 +1,8 @@
 //! What conditions of policies may ask about who calls, and what these policies decide.
 
-use super::answer::ApiError;
-use super::call::Call;
-use crate::ops::requester::Verdict;
+use crate::answer::ApiError;
+use crate::call::Call;
+use tenfour_ops::requester::Verdict;
 use std::collections::BTreeMap;
 use tenfour_access::{Context, Decision, Directory, Identity, Principal, Request, Rules, decide};
 

@@ -1,12 +1,12 @@
 //! The body of a call: a form, limited and read whole, since its signature is over all of it.
 
-use super::answer::ApiError;
-use super::call::Parameters;
-use crate::http::body::buffered::{self, Limits, Slot};
-use crate::http::body::expected::Expected;
-use crate::http::body::intake::Intake;
-use crate::http::body::memory::MemoryBudget;
-use crate::http::errors::Refusal;
+use crate::answer::ApiError;
+use crate::call::Parameters;
+use tenfour_s3::body::buffered::{self, Limits, Slot};
+use tenfour_s3::body::expected::Expected;
+use tenfour_s3::body::intake::Intake;
+use tenfour_s3::body::memory::MemoryBudget;
+use tenfour_s3::errors::Refusal;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};

@@ -1,28 +1,34 @@
 //! What is signed at the S3 endpoint and is not S3: IAM and STS, whose calls are forms that name an `Action` (Amazon's query protocol), and the
 //! cluster's own API.
 //!
-//! A call is read here and its signature verified. [`iam`], [`sts`] and [`admin`] answer it.
+//! A call is read here and its signature verified. `iam`, `sts` and `admin` answer it. [`console`] serves the web console.
+//! Start with [`AdminConfig`], which adds these routes to a [`tenfour_s3::Server`].
 
 mod admin;
-pub mod answer;
-pub mod call;
+mod answer;
+mod call;
 mod caller;
 mod form;
 mod iam;
 mod service;
 mod signed;
-pub mod sts;
+mod sts;
+pub mod console;
+mod routes;
 
-use crate::http::HttpConfig;
-use crate::http::body::memory::MemoryBudget;
-use crate::http::errors::Refusal;
-use crate::http::query::Query;
-use crate::http::request::credentials::Users;
-use crate::http::request::signature::Rules;
-use crate::http::request::{host, session};
-use crate::ops::Backend;
-use crate::ops::key_uses::KeyUses;
-use crate::ops::requester::{Arrival, Requester};
+pub use routes::AdminConfig;
+pub use sts::oidc::IdentityProviderConfig;
+
+use tenfour_s3::HttpConfig;
+use tenfour_s3::body::memory::MemoryBudget;
+use tenfour_s3::errors::Refusal;
+use tenfour_s3::query::Query;
+use tenfour_s3::request::credentials::Users;
+use tenfour_s3::request::signature::Rules;
+use tenfour_s3::request::{host, session};
+use tenfour_ops::Backend;
+use tenfour_ops::key_uses::KeyUses;
+use tenfour_ops::requester::{Arrival, Requester};
 use admin::Admin;
 use answer::{ApiError, Xml};
 use call::Call;
@@ -40,10 +46,10 @@ use tokio::sync::Mutex;
 const CALLS_BYTES: u64 = 16 << 20;
 
 /// Answers calls.
-pub struct Api<B> {
-    backend: B,
-    users: Users<B>,
-    uses: KeyUses<B>,
+struct Api {
+    backend: Arc<dyn Backend>,
+    users: Users,
+    uses: KeyUses,
     memory: MemoryBudget,
     issuers: Issuers,
     /// Held by who changes users, groups, roles or policies.
@@ -51,9 +57,9 @@ pub struct Api<B> {
     admin: Admin,
 }
 
-impl<B: Backend> Api<B> {
+impl Api {
     /// Over a backend.
-    pub fn new(uses: KeyUses<B>, config: &HttpConfig) -> Self {
+    pub fn new(uses: KeyUses, config: &HttpConfig, issuers: Issuers) -> Self {
         let backend = uses.backend().clone();
         let users = Users::new(backend.clone());
         let memory = MemoryBudget::new(CALLS_BYTES);
@@ -62,15 +68,15 @@ impl<B: Backend> Api<B> {
             users,
             uses,
             memory,
-            issuers: Issuers::new(config.local_identity_providers, &config.identity_providers),
+            issuers,
             changes: Mutex::new(()),
             admin: Admin::new(&config.audit),
         }
     }
 
     /// What the calls are about.
-    pub fn backend(&self) -> &B {
-        &self.backend
+    pub fn backend(&self) -> &dyn Backend {
+        &*self.backend
     }
 
     /// Whether a request is one: S3 has no such forms, lists no buckets for an `Action`, and has no bucket whose name is `-`. Below the domain, a
@@ -131,7 +137,7 @@ impl<B: Backend> Api<B> {
         service: &'static str,
         arrival: Arrival,
     ) -> Result<Call, ApiError> {
-        session::admit(parts, &self.backend).map_err(signed::refused_token)?;
+        session::admit(parts, &*self.backend).map_err(signed::refused_token)?;
         let session: Option<Arc<Session>> = parts.extensions.get().cloned();
         let signer = signed::signer(parts, &form.bytes, service, &self.users).await?;
         let requester = signer.map(|signer| {

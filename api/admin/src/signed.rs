@@ -2,11 +2,11 @@
 //!
 //! A region is part of the scope, and any will do: IAM's is us-east-1, wherever the cluster says it is.
 
-use super::answer::ApiError;
-use crate::http::body::chunk_signer::hmac_sha256;
-use crate::http::errors::Refusal;
-use crate::http::query::{Query, percent_encode};
-use crate::http::request::signature::CLOCK_SKEW_MAX_SECONDS;
+use crate::answer::ApiError;
+use tenfour_s3::body::chunk_signer::hmac_sha256;
+use tenfour_s3::errors::Refusal;
+use tenfour_s3::query::{Query, percent_encode};
+use tenfour_s3::request::signature::CLOCK_SKEW_MAX_SECONDS;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, header};

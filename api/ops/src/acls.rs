@@ -1,10 +1,10 @@
 //! Which access control list buckets and objects get, by what a request asks for.
 
-use super::buckets::account;
-use super::refusal::Refusal;
-use super::requester::{PUBLIC_ACCESS, PublicAccess, Requester, Wants, directory};
-use super::{Backend, attributes};
-use crate::acls::{ACL, OWNERSHIP, count, of_object, ownership};
+use crate::buckets::account;
+use crate::refusal::Refusal;
+use crate::requester::{PUBLIC_ACCESS, PublicAccess, Requester, Wants, directory};
+use crate::{Backend, attributes};
+use crate::stored_acls::{ACL, OWNERSHIP, count, of_object, ownership};
 use crate::transfer::Authorise as _;
 use std::sync::Arc;
 use tenfour_access::Acl;
@@ -40,8 +40,8 @@ fn know_all(asked: &Asked, config: &Config) -> Result<(), AclError> {
 }
 
 /// Puts the list that a new object is to have among its headers; without one it gets that of its writer alone.
-pub async fn admit<B: Backend>(
-    backend: &B,
+pub async fn admit(
+    backend: &dyn Backend,
     wants: &Wants,
     asked: &Asked,
     headers: &mut Headers,
@@ -69,7 +69,7 @@ fn of_wanted(wants: &Wants, config: &Config) -> Result<(Bucket, Arc<BucketSettin
 }
 
 /// The list that a bucket is to have from now on.
-pub async fn for_bucket<B: Backend>(backend: &B, wants: &Wants, asked: &Asked) -> Result<Acl, Refusal> {
+pub async fn for_bucket(backend: &dyn Backend, wants: &Wants, asked: &Asked) -> Result<Acl, Refusal> {
     let config = backend.refresh_config().await?;
     let (bucket, settings) = of_wanted(wants, &config)?;
     know_all(asked, &config)?;
@@ -77,8 +77,8 @@ pub async fn for_bucket<B: Backend>(backend: &B, wants: &Wants, asked: &Asked) -
 }
 
 /// The list that an object with these attributes is to have from now on.
-pub async fn for_object<B: Backend>(
-    backend: &B,
+pub async fn for_object(
+    backend: &dyn Backend,
     wants: &Wants,
     asked: &Asked,
     attributes: &Attributes,
@@ -91,8 +91,8 @@ pub async fn for_object<B: Backend>(
 }
 
 /// Says what a new bucket begins with: to whom its objects belong, whether the public can be let in, and its list.
-pub async fn begin<B: Backend>(
-    backend: &B,
+pub async fn begin(
+    backend: &dyn Backend,
     (who, name): (&Requester, &BucketName),
     ownership: Option<Ownership>,
     asked: &Asked,

@@ -1,7 +1,7 @@
 //! What each operation of S3 is in the language of policies, as Amazon's table "Actions, resources, and condition keys for Amazon S3" has it.
 //! An operation that is not here is the bucket owner's and root's alone.
 
-use super::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL, TAGGING};
+use crate::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL, TAGGING};
 
 /// The actions of an operation: all of them have to be allowed.
 pub type Actions = &'static [&'static str];

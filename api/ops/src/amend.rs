@@ -1,7 +1,7 @@
 //! Changes what a version has beside its bytes.
 
-use super::requester::Wants;
-use super::{Backend, OpError, now_ms, reading};
+use crate::requester::Wants;
+use crate::{Backend, OpError, now_ms, reading};
 use crate::transfer::{OpenBucket, ReadError, Wanted};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_metadata::api::IndexCommand;
@@ -12,8 +12,8 @@ use tenfour_types::{CommandId, ObjectKey, VersionId, VersionRef};
 const LOOKS_MAX: usize = 4;
 
 /// Changes one of its attributes; without a version, those of the current object. Says which version it is, where versions have ids.
-pub async fn version<B: Backend>(
-    backend: &B,
+pub async fn version(
+    backend: &dyn Backend,
     wants: &Wants,
     key: &ObjectKey,
     version: Option<VersionRef>,
@@ -36,8 +36,8 @@ pub async fn version<B: Backend>(
 }
 
 /// Why there is nothing to change.
-async fn missing<B: Backend>(
-    backend: &B,
+async fn missing(
+    backend: &dyn Backend,
     wants: &Wants,
     key: &ObjectKey,
     version: Option<VersionRef>,
@@ -50,8 +50,8 @@ async fn missing<B: Backend>(
     reading::hidden(backend, wants, key, error)
 }
 
-async fn amend<B: Backend>(
-    backend: &B,
+async fn amend(
+    backend: &dyn Backend,
     wants: &Wants,
     key: &ObjectKey,
     version: Option<VersionRef>,
@@ -71,7 +71,7 @@ async fn amend<B: Backend>(
         let (key, change) = (key.clone(), change.clone());
         IndexCommand::ChangeAttributes { bucket: bucket.id, key, version, change, notice }
     };
-    let done = backend.commit(wants, key, command).await;
+    let done = backend.commit(wants, key, &command).await;
     match done.map_err(|error| reading::hidden(backend, wants, key, error))? {
         IndexDone::Version(id) => Ok(Some(id).filter(|_| has_versions.into_inner())),
         _ => Err(OpError::unexpected("ChangeAttributes")),

@@ -1,8 +1,8 @@
 //! What a version has beside its bytes and may change later: tags, retention, a legal hold, its storage class. Clients give it in headers,
 //! and it travels among those that an object keeps until it is stored.
 
-use super::dates::{iso_date, read_iso_date};
-use super::refusal::Refusal;
+use crate::dates::{iso_date, read_iso_date};
+use crate::refusal::Refusal;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use tenfour_types::level::VERSIONS;
@@ -346,7 +346,7 @@ mod tests {
         assert_eq!(kept, headers(&[("content-type", "text/plain")]));
         assert_eq!(attributes.encryption.as_deref(), Some(&encryption));
         assert_eq!(split(join(kept.clone(), &attributes)), (kept, attributes));
-        assert!(!crate::ops::headers::is_kept(ENCRYPTION));
+        assert!(!crate::headers::is_kept(ENCRYPTION));
 
         let mut odd = headers(&[(TAGGING, "aws:a=1")]);
         put_encryption(&mut odd, &encryption);

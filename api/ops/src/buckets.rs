@@ -1,8 +1,8 @@
 //! Buckets: create, list, find, remove.
 
-use super::requester::{Requester, Wants, root};
-use super::upload_listing::{self, UploadsPage};
-use super::{Backend, IndexGroup, OpError, listing, now_ms, upload};
+use crate::requester::{Requester, Wants, root};
+use crate::upload_listing::{self, UploadsPage};
+use crate::{Backend, IndexGroup, OpError, listing, now_ms, upload};
 use crate::transfer::{AccessError, Authorise as _, OpenBucket};
 use futures::future::join_all;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub(super) fn account(config: &Config, identity: &Identity) -> Result<User, Acce
 }
 
 /// Whose buckets somebody sees, and these (all buckets, for root and for users without buckets of their own), by name.
-pub async fn list<B: Backend>(backend: &B, who: &Requester) -> Result<(User, Vec<Bucket>), OpError> {
+pub async fn list(backend: &dyn Backend, who: &Requester) -> Result<(User, Vec<Bucket>), OpError> {
     if who.is_anonymous() {
         // No version lets everybody do that, so that no newer one is asked for.
         who.may(&backend.config(), "s3:ListAllMyBuckets", "*")?;
@@ -35,8 +35,8 @@ pub async fn list<B: Backend>(backend: &B, who: &Requester) -> Result<(User, Vec
 }
 
 /// Creates a bucket, which begins with settings: this user's, or root's when it has none of its own.
-pub async fn create<B: Backend>(
-    backend: &B,
+pub async fn create(
+    backend: &dyn Backend,
     who: &Requester,
     name: BucketName,
     settings: BucketSettings,
@@ -63,18 +63,18 @@ pub async fn create<B: Backend>(
 }
 
 /// The bucket as it is now.
-pub async fn find<B: Backend>(backend: &B, wants: &Wants) -> Result<Bucket, OpError> {
+pub async fn find(backend: &dyn Backend, wants: &Wants) -> Result<Bucket, OpError> {
     Ok(wants.check(&*backend.refresh_config().await?)?)
 }
 
 /// How the bucket treats its objects, as it is now.
-pub async fn settings<B: Backend>(backend: &B, wants: &Wants) -> Result<Arc<BucketSettings>, OpError> {
+pub async fn settings(backend: &dyn Backend, wants: &Wants) -> Result<Arc<BucketSettings>, OpError> {
     let config = backend.refresh_config().await?;
     Ok(config.settings_of(wants.check(&config)?.id))
 }
 
 /// Changes that; in force on every gateway when it returns.
-pub async fn change<B: Backend>(backend: &B, wants: &Wants, change: BucketChange) -> Result<(), OpError> {
+pub async fn change(backend: &dyn Backend, wants: &Wants, change: BucketChange) -> Result<(), OpError> {
     let bucket = find(backend, wants).await?.id;
     backend.cluster(ClusterCommand::ChangeBucket { bucket, change }).await.map(drop)
 }
@@ -82,7 +82,7 @@ pub async fn change<B: Backend>(backend: &B, wants: &Wants, change: BucketChange
 /// Removes a bucket without objects; uploads in progress go with it, as with S3. Closes it (from the fence on nothing can be committed
 /// into it), looks into every index group, and then removes it, or opens it again. When this gateway dies in between, the bucket stays
 /// closed until it is deleted again.
-pub async fn remove<B: Backend>(backend: &B, wants: &Wants) -> Result<(), OpError> {
+pub async fn remove(backend: &dyn Backend, wants: &Wants) -> Result<(), OpError> {
     let Bucket { id: bucket, state, .. } = find(backend, wants).await?;
     // One that is closed already takes no command: it is removed or opened again first.
     if state == BucketState::Open && !is_empty(backend, wants, bucket).await? {
@@ -99,7 +99,7 @@ pub async fn remove<B: Backend>(backend: &B, wants: &Wants) -> Result<(), OpErro
     if empty? { Ok(()) } else { Err(OpError::BucketNotEmpty) }
 }
 
-async fn refuse_objects<B: Backend>(backend: &B, wants: &Wants) -> Result<(), OpError> {
+async fn refuse_objects(backend: &dyn Backend, wants: &Wants) -> Result<(), OpError> {
     let one = listing::Page { most: 1, ..listing::Page::default() };
     let is_empty = match settings(backend, wants).await?.versioning {
         Versioning::Off => listing::page(backend, wants, &one).await?.entries.is_empty(),
@@ -110,7 +110,7 @@ async fn refuse_objects<B: Backend>(backend: &B, wants: &Wants) -> Result<(), Op
 
 /// Lets all uploads go, until there is an object. An upload that completes keeps the bucket, but not those that are let go at the same
 /// moment: in a closed bucket, where none could complete, none could be let go either.
-async fn abort_uploads<B: Backend>(backend: &B, wants: &Wants) -> Result<(), OpError> {
+async fn abort_uploads(backend: &dyn Backend, wants: &Wants) -> Result<(), OpError> {
     let mut page = UploadsPage { most: LIST_KEYS_MAX as u32, ..UploadsPage::default() };
     loop {
         let found = upload_listing::list(backend, wants, &page).await?;
@@ -134,12 +134,12 @@ async fn abort_uploads<B: Backend>(backend: &B, wants: &Wants) -> Result<(), OpE
     }
 }
 
-async fn is_empty<B: Backend>(backend: &B, wants: &Wants, bucket: BucketId) -> Result<bool, OpError> {
+async fn is_empty(backend: &dyn Backend, wants: &Wants, bucket: BucketId) -> Result<bool, OpError> {
     loop {
         let groups = backend.index_groups();
         for group in &groups {
             let query = |_: &OpenBucket| IndexQuery::IsEmpty { bucket };
-            match backend.query(wants, IndexGroup::Id(*group), query).await? {
+            match backend.query(wants, IndexGroup::Id(*group), &query).await? {
                 IndexAnswer::IsEmpty(true) => {}
                 IndexAnswer::IsEmpty(false) => return Ok(false),
                 _ => return Err(OpError::unexpected("IsEmpty")),

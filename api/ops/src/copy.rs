@@ -7,14 +7,14 @@
 //! only as many copies at once as can all hold what they need, and the first stripe is gathered, and its memory given
 //! back, before the PUT pipeline takes any.
 
-use super::checksum::Hashers;
-use super::conditions::{Conditions, Verdict};
-use super::encryption::{Encrypting, Sought, unlock};
-use super::facts;
-use super::reading::open;
-use super::requester::Wants;
-use super::{Backend, OpError};
-use crate::keys::CustomerKey;
+use crate::checksum::Hashers;
+use crate::conditions::{Conditions, Verdict};
+use crate::encryption::{Encrypting, Sought, unlock};
+use crate::facts;
+use crate::reading::open;
+use crate::requester::Wants;
+use crate::{Backend, OpError};
+use tenfour_kms::CustomerKey;
 use crate::transfer::{
     Destination, Digested, ReadError, Sink, Source, SourceError, Stored, Summary, Wanted, WriteError,
 };
@@ -53,7 +53,7 @@ pub struct Origin {
 
 impl Origin {
     /// The tags that the source has now. Empty if it cannot be read: the copy itself reports why.
-    pub async fn tags<B: Backend>(&self, backend: &B) -> Vec<(String, String)> {
+    pub async fn tags(&self, backend: &dyn Backend) -> Vec<(String, String)> {
         let source = open(backend, &self.wants, &self.key, self.version, Wanted::Head).await;
         source.map(|source| source.attributes.tags).unwrap_or_default()
     }
@@ -91,16 +91,15 @@ impl Copies {
     }
 
     /// Copies; `target` decides by the origin's manifest and attributes. Says which version was read, too, where versions have ids.
-    pub async fn run<B, F>(
+    pub async fn run<F>(
         &self,
-        backend: &B,
+        backend: &dyn Backend,
         origin: &Origin,
         wants: &Wants,
         encrypting: &Encrypting,
         target: F,
     ) -> Result<(Stored, Option<VersionId>), OpError>
     where
-        B: Backend,
         F: FnOnce(&Manifest, &Attributes) -> Result<Target, OpError> + Send,
     {
         wants.bucket_now(backend).await?;
@@ -109,15 +108,14 @@ impl Copies {
     }
 }
 
-async fn run<B, F>(
-    backend: &B,
+async fn run<F>(
+    backend: &dyn Backend,
     origin: &Origin,
     wants: &Wants,
     encrypting: &Encrypting,
     target: F,
 ) -> Result<(Stored, Option<VersionId>), OpError>
 where
-    B: Backend,
     F: FnOnce(&Manifest, &Attributes) -> Result<Target, OpError> + Send,
 {
     let opened = open(backend, &origin.wants, &origin.key, origin.version, origin.wanted).await;
@@ -154,8 +152,8 @@ where
 }
 
 /// A sink as a source.
-pub(crate) struct Relay<S> {
-    from: S,
+pub struct Relay {
+    from: Box<dyn Sink>,
     rest: Bytes,
     size: u64,
     passed: u64,
@@ -163,13 +161,13 @@ pub(crate) struct Relay<S> {
     failure: Option<ReadError>,
 }
 
-impl<S: Sink> Relay<S> {
-    pub(crate) fn new(from: S, size: u64, kept: Vec<ChecksumKind>) -> Self {
+impl Relay {
+    pub fn new(from: Box<dyn Sink>, size: u64, kept: Vec<ChecksumKind>) -> Self {
         Self { from, rest: Bytes::new(), size, passed: 0, hashers: Some(Hashers::new(kept)), failure: None }
     }
 
     /// The read error behind a failed write, if there was one.
-    pub(crate) fn cause_of(self, error: WriteError) -> OpError {
+    pub fn cause_of(self, error: WriteError) -> OpError {
         self.failure.map_or(error.into(), OpError::Read)
     }
 
@@ -186,7 +184,8 @@ impl<S: Sink> Relay<S> {
     }
 }
 
-impl<S: Sink> Source for Relay<S> {
+#[async_trait::async_trait]
+impl Source for Relay {
     fn size(&self) -> u64 {
         self.size
     }
@@ -232,6 +231,7 @@ mod tests {
 
     struct Pieces(Vec<Result<&'static str, ReadError>>);
 
+    #[async_trait::async_trait]
     impl Sink for Pieces {
         async fn next(&mut self) -> Option<Result<Bytes, ReadError>> {
             (!self.0.is_empty()).then(|| self.0.remove(0).map(|text| Bytes::from_static(text.as_bytes())))
@@ -256,19 +256,19 @@ mod tests {
 
     #[tokio::test]
     async fn bytes_are_handed_on_in_order() {
-        let mut relay = Relay::new(Pieces(vec![Ok("hello "), Ok(""), Ok("world")]), 11, Vec::new());
+        let mut relay = Relay::new(Box::new(Pieces(vec![Ok("hello "), Ok(""), Ok("world")])), 11, Vec::new());
         assert_eq!(drain(&mut relay).await.unwrap(), b"hello world");
     }
 
     #[tokio::test]
     async fn what_was_gathered_first_comes_first() {
         for most in [0, 1, 8, 100] {
-            let mut relay = Relay::new(Pieces(vec![Ok("hello "), Ok("wo"), Ok("rld")]), 11, Vec::new());
+            let mut relay = Relay::new(Box::new(Pieces(vec![Ok("hello "), Ok("wo"), Ok("rld")])), 11, Vec::new());
             relay.gather(most).await.unwrap();
             assert!(relay.rest.len() >= most.min(11));
             assert_eq!(drain(&mut relay).await.unwrap(), b"hello world");
         }
-        let mut relay = Relay::new(Pieces(vec![Err(ReadError::Overloaded)]), 11, Vec::new());
+        let mut relay = Relay::new(Box::new(Pieces(vec![Err(ReadError::Overloaded)])), 11, Vec::new());
         assert!(matches!(relay.gather(9).await, Err(ReadError::Overloaded)));
     }
 
@@ -286,10 +286,10 @@ mod tests {
     #[tokio::test]
     async fn a_read_that_fails_or_ends_early_fails_the_copy_and_says_why() {
         let mut relay =
-            Relay::new(Pieces(vec![Ok("hello"), Err(ReadError::Unavailable("x".into()))]), 11, Vec::new());
+            Relay::new(Box::new(Pieces(vec![Ok("hello"), Err(ReadError::Unavailable("x".into()))])), 11, Vec::new());
         assert!(drain(&mut relay).await.is_err());
         assert!(matches!(relay.failure, Some(ReadError::Unavailable(_))));
-        let mut relay = Relay::new(Pieces(vec![Ok("hello")]), 11, Vec::new());
+        let mut relay = Relay::new(Box::new(Pieces(vec![Ok("hello")])), 11, Vec::new());
         assert_eq!(drain(&mut relay).await, Err(SourceError::Truncated));
     }
 }

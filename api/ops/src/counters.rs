@@ -222,11 +222,11 @@ impl Stage {
     }
 
     /// Runs what waits.
-    pub(crate) fn measure<F: Future>(&self, work: F) -> Measured<'_, F> {
+    pub fn measure<F: Future>(&self, work: F) -> Measured<'_, F> {
         Measured { stage: self, begin: None, busy_nanos: 0, work: Box::pin(work) }
     }
 
-    pub(crate) fn add(&self, wall_nanos: u64, busy_nanos: u64) {
+    pub fn add(&self, wall_nanos: u64, busy_nanos: u64) {
         self.times.fetch_add(1, Ordering::Relaxed);
         self.wall_nanos.fetch_add(wall_nanos, Ordering::Relaxed);
         self.busy_nanos.fetch_add(busy_nanos, Ordering::Relaxed);
@@ -234,7 +234,7 @@ impl Stage {
 }
 
 /// A future that is measured: only finished ones count.
-pub(crate) struct Measured<'a, F> {
+pub struct Measured<'a, F> {
     stage: &'a Stage,
     begin: Option<Instant>,
     busy_nanos: u64,
@@ -257,6 +257,6 @@ impl<F: Future> Future for Measured<'_, F> {
 }
 
 /// Adds one.
-pub(crate) fn count(counter: &AtomicU64) {
+pub fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }

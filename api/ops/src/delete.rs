@@ -1,9 +1,9 @@
 //! Removing objects and versions.
 
-use super::refusal::Refusal;
-use super::requester::Wants;
-use super::retention::{bypassing, has_just_ended};
-use super::{Backend, OpError, actions, facts, now_ms, reading};
+use crate::refusal::Refusal;
+use crate::requester::Wants;
+use crate::retention::{bypassing, has_just_ended};
+use crate::{Backend, OpError, actions, facts, now_ms, reading};
 use crate::transfer::OpenBucket;
 use futures::StreamExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -77,7 +77,7 @@ pub struct Deleted {
 }
 
 /// Removes an object or a version; succeeds when there is none, unless the conditions want one.
-pub async fn one<B: Backend>(backend: &B, wants: &Wants, deletion: &Deletion) -> Result<Deleted, OpError> {
+pub async fn one(backend: &dyn Backend, wants: &Wants, deletion: &Deletion) -> Result<Deleted, OpError> {
     let deleted_ms = now_ms();
     let wants = reading::conditional(backend, wants, &deletion.key, &deletion.conditions.object).await?;
     let (wants, bypass_governance) = bypassing(backend, &wants, deletion.bypass_governance);
@@ -103,8 +103,8 @@ pub async fn one<B: Backend>(backend: &B, wants: &Wants, deletion: &Deletion) ->
 }
 
 /// Removes many, and says of each how it went, in the order given. Each is decided apart.
-pub async fn many<B: Backend>(
-    backend: &B,
+pub async fn many(
+    backend: &dyn Backend,
     wants: &Wants,
     deletions: Vec<Deletion>,
 ) -> Vec<Result<Deleted, OpError>> {
@@ -118,9 +118,8 @@ pub async fn many<B: Backend>(
         let known =
             [facts::of_version(version.as_deref()), facts::of_precondition(&deletion.conditions.object)];
         let wants = wants.replacing(&["s3:if-match"], known.concat());
-        let backend = backend.clone();
         async move {
-            let outcome = one(&backend, &wants, &deletion).await;
+            let outcome = one(backend, &wants, &deletion).await;
             if let (Err(error), Some(arrival)) = (&outcome, wants.who().arrival()) {
                 arrival.trail().fail(Refusal::from(error.clone()).code());
             }

@@ -1,6 +1,6 @@
 //! Whether a user may do something, and which statement says so. It is decided where requests are.
 
-use super::requester::{Arrival, Requester, Verdict, directory};
+use crate::requester::{Arrival, Requester, Verdict, directory};
 use crate::transfer::{AccessError, Authorise as _};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;

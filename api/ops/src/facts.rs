@@ -1,8 +1,8 @@
 //! Condition keys of policies that have the values of an object's headers and tags, whatever carries them.
 
-use super::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL, OBJECT_TAGS_MAX, STORAGE_CLASS, TAGGING};
-use super::now_ms;
-use crate::percent::percent_decode;
+use crate::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL, OBJECT_TAGS_MAX, STORAGE_CLASS, TAGGING};
+use crate::now_ms;
+use tenfour_outbound::percent::percent_decode;
 use tenfour_access::policy::COPY_SOURCE;
 use tenfour_metadata::api::Precondition;
 use time::OffsetDateTime;
@@ -113,7 +113,7 @@ pub fn of_creation(operation: &str) -> Vec<Fact> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ops::dates::iso_date;
+    use crate::dates::iso_date;
 
     #[test]
     fn a_retention_has_so_many_days_left() {

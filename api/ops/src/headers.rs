@@ -1,7 +1,7 @@
 //! Which headers an object keeps, and how much of them.
 
-use super::attributes::{self, is_attribute};
-use super::refusal::Refusal;
+use crate::attributes::{self, is_attribute};
+use crate::refusal::Refusal;
 use tenfour_types::Headers;
 use tenfour_types::limits::HEADERS_BYTES_MAX;
 

@@ -3,8 +3,8 @@
 //! A gateway tells of a key at most every quarter of an hour, so that is how exact it is. What it tells is an object without bytes, named like the key,
 //! in a bucket that no client can name: it is in an index group like any object, and group 0, whose changes all gateways follow, hears nothing of it.
 
-use super::requester::Requester;
-use super::{Backend, IndexGroup, OpError, now_ms};
+use crate::requester::Requester;
+use crate::{Backend, IndexGroup, OpError, now_ms};
 use crate::transfer::{AccessError, Authorise, OpenBucket};
 use parking_lot::RwLock;
 use std::collections::HashMap;
@@ -47,23 +47,23 @@ pub struct LastUse {
 
 /// Tells of the keys that one front sees. A clone is the same.
 #[derive(Clone)]
-pub struct KeyUses<B> {
-    backend: B,
+pub struct KeyUses {
+    backend: Arc<dyn Backend>,
     region: Arc<str>,
     /// When each is to be told of again, at the earliest.
     next: Arc<RwLock<HashMap<String, Instant>>>,
     turns: Arc<Semaphore>,
 }
 
-impl<B: Backend> KeyUses<B> {
+impl KeyUses {
     /// Of a front in this region.
-    pub fn new(backend: B, region: &str) -> Self {
+    pub fn new(backend: Arc<dyn Backend>, region: &str) -> Self {
         let turns = Arc::new(Semaphore::new(AT_ONCE));
         Self { backend, region: region.into(), next: Arc::default(), turns }
     }
 
     /// Where it is told.
-    pub fn backend(&self) -> &B {
+    pub fn backend(&self) -> &Arc<dyn Backend> {
         &self.backend
     }
 
@@ -111,7 +111,7 @@ impl<B: Backend> KeyUses<B> {
             let (bucket, key, precondition) = (bucket.id, key.clone(), Precondition::None);
             IndexCommand::PutObject { bucket, key, precondition, manifest, stripes: Vec::new() }
         };
-        if let Err(error) = self.backend.commit(&Registrar, &key, command).await {
+        if let Err(error) = self.backend.commit(&Registrar, &key, &command).await {
             tracing::debug!(%error, "the last use of an access key is told later");
             self.next.write().insert(access_key, Instant::now() + TELL_AGAIN.scaled());
         }
@@ -119,9 +119,9 @@ impl<B: Backend> KeyUses<B> {
 }
 
 /// The last use of a key; `None` when it was not used since this is kept.
-pub async fn last_use<B: Backend>(backend: &B, access_key: &str) -> Result<Option<LastUse>, OpError> {
+pub async fn last_use(backend: &dyn Backend, access_key: &str) -> Result<Option<LastUse>, OpError> {
     let Ok(key) = ObjectKey::new(access_key) else { return Ok(None) };
-    let answer = backend.query(&Registrar, IndexGroup::OfKey(&key), |_| question(&key)).await?;
+    let answer = backend.query(&Registrar, IndexGroup::OfKey(&key), &|_| question(&key)).await?;
     Ok(read(answer))
 }
 

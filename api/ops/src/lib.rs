@@ -1,5 +1,8 @@
-//! What clients ask of buckets, listings, copies and uploads, in no protocol's terms. The bytes of objects go through the
-//! pipelines `put` and `get`; everything here is metadata around them.
+//! S3 operations, independent of the protocol that carries them: authorization, buckets, listings, copies and multipart uploads, and the
+//! [`audit`] log, [`counters`] and [`trace`]s that all front ends share.
+//!
+//! Start with [`Backend`], the interface between the front ends and the data path, and with [`transfer`], the types that cross it.
+//! [`requester`] authorizes requests.
 //!
 //! Invariant: nothing is answered by a version of buckets and users that is older than the answer's own: every command and
 //! query is authorised again when a newer version turns up ([`Backend`] does so for what goes to the index groups).
@@ -31,39 +34,44 @@ pub mod transient;
 pub mod upload;
 pub mod upload_listing;
 pub mod users;
+pub mod audit;
+pub mod counters;
+pub mod trace;
+pub mod transfer;
+pub mod transport;
+pub mod sessions;
+pub mod notification;
+pub mod stored_acls;
 
 use crate::counters::Counters;
-use crate::events::EventTargets;
-use crate::keys::{KeyError, Keys};
+use tenfour_outbound::events::EventTargets;
+use tenfour_kms::{KeyError, Keys};
 use crate::transfer::{
-    AccessError, Authorise, Destination, OpenBucket, ReadError, Reading, Sink, Source, Stored, Wanted,
+    AccessError, Authorise, Destination, OpenBucket, ReadError, Reading, Source, Stored, Wanted,
     WriteError,
 };
 use encryption::EncryptionRules;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata::Metadata;
+use tenfour_metadata::{Metadata, MetadataError};
 use tenfour_metadata::api::index::{IndexDone, VersionPage, VersionsRequest};
 use tenfour_metadata::api::{
-    ClusterCommand, ClusterRefusal, Config, IndexAnswer, IndexCommand, IndexQuery, ListPage, ListRequest,
+    ClusterCommand, ClusterRefusal, Config, IndexAnswer, IndexCommand, IndexQuery, IndexRefusal, ListPage, ListRequest,
 };
 use tenfour_types::{CommandId, ConfigVersion, Level, MetaGroupId, ObjectKey, VersionRef};
 use thiserror::Error;
 
-/// What the operations stand on: the pipelines and the metadata service. [`crate::Gateway`] is one; a reference model in
+/// What the operations stand on: the pipelines and the metadata service. `tenfour_gateway::Gateway` is one; a reference model in
 /// the tests is another.
-pub trait Backend: Clone + Send + Sync + 'static {
-    /// The bytes of an object that is being read.
-    type Body: Sink + 'static;
-
+#[async_trait::async_trait]
+pub trait Backend: Send + Sync + 'static {
     /// Memory of the pipelines that nobody holds now, bytes: asked at the start, when that is all of it.
     fn memory_bytes(&self) -> usize {
         usize::MAX
     }
     /// Whether requests can be served now; else why not.
-    fn readiness(&self) -> impl Future<Output = Result<(), String>> + Send {
-        std::future::ready(Ok(()))
+    async fn readiness(&self) -> Result<(), String> {
+        Ok(())
     }
     /// Whether it is about to end: connections are not to be kept.
     fn is_ending(&self) -> bool {
@@ -92,73 +100,69 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// Buckets and users as they are cached.
     fn config(&self) -> Arc<Config>;
     /// Buckets and users as they are now, linearizably.
-    fn refresh_config(&self) -> impl Future<Output = Result<Arc<Config>, OpError>> + Send;
+    async fn refresh_config(&self) -> Result<Arc<Config>, OpError>;
     /// Rejects a new object under `key` if it would exceed an object quota. Its bytes were counted as they were uploaded.
-    fn admit_completion(
+    async fn admit_completion(
         &self,
         _who: &dyn Authorise,
         _key: &ObjectKey,
-    ) -> impl Future<Output = Result<(), WriteError>> + Send {
-        std::future::ready(Ok(()))
+    ) -> Result<(), WriteError> {
+        Ok(())
     }
     /// Waits briefly for the cluster time in the metadata group of `key` to reach `at_ms`. Returns whether it did.
-    fn wait_for_time(
+    async fn wait_for_time(
         &self,
         _who: &dyn Authorise,
         _key: &ObjectKey,
         _at_ms: u64,
-    ) -> impl Future<Output = bool> + Send {
-        std::future::ready(false)
+    ) -> bool {
+        false
     }
     /// Stores an object or a part.
-    fn put<S: Source>(
+    async fn put(
         &self,
         who: &dyn Authorise,
         to: Destination,
-        source: &mut S,
-    ) -> impl Future<Output = Result<Stored, WriteError>> + Send;
+        source: &mut dyn Source,
+    ) -> Result<Stored, WriteError>;
     /// Reads an object, or one of its versions.
-    fn get(
+    async fn get(
         &self,
         who: &dyn Authorise,
         key: &ObjectKey,
         version: Option<VersionRef>,
         wanted: Wanted,
-    ) -> impl Future<Output = Result<Reading<Self::Body>, ReadError>> + Send;
+    ) -> Result<Reading, ReadError>;
     /// Commits one command to the index group of a key. `command` is asked again, with a new id, when the authorisation
     /// turned out to be old.
-    fn commit<F>(
+    async fn commit(
         &self,
         who: &dyn Authorise,
         key: &ObjectKey,
-        command: F,
-    ) -> impl Future<Output = Result<IndexDone, OpError>> + Send
-    where
-        F: Fn(&OpenBucket, CommandId) -> IndexCommand + Send + Sync;
+        command: &MakeCommand<'_>,
+    ) -> Result<IndexDone, OpError>;
     /// Asks an index group; the answer was authorised by a version not older than its own.
-    fn query<F>(
+    async fn query(
         &self,
         who: &dyn Authorise,
         group: IndexGroup<'_>,
-        query: F,
-    ) -> impl Future<Output = Result<IndexAnswer, OpError>> + Send
-    where
-        F: Fn(&OpenBucket) -> IndexQuery + Send + Sync;
+        query: &MakeQuery<'_>,
+    ) -> Result<IndexAnswer, OpError>;
     /// One page of a listing over all groups, and the newest version of buckets and users that they knew.
-    fn list(
+    async fn list(
         &self,
         request: ListRequest,
-    ) -> impl Future<Output = Result<(ConfigVersion, ListPage), OpError>> + Send;
+    ) -> Result<(ConfigVersion, ListPage), OpError>;
     /// The same, of all versions.
-    fn list_versions(
+    async fn list_versions(
         &self,
         request: VersionsRequest,
-    ) -> impl Future<Output = Result<(ConfigVersion, VersionPage), OpError>> + Send;
+    ) -> Result<(ConfigVersion, VersionPage), OpError>;
     /// Changes group 0; answered when its fences are committed everywhere.
-    fn cluster(
+    async fn cluster(
         &self,
         command: ClusterCommand,
-    ) -> impl Future<Output = Result<tenfour_metadata::api::cluster::ClusterDone, OpError>> + Send;
+    ) -> Result<tenfour_metadata::api::cluster::ClusterDone, OpError>;
     /// The index groups.
     fn index_groups(&self) -> Vec<MetaGroupId>;
     /// How long a day of lifecycle rules is.
@@ -166,6 +170,11 @@ pub trait Backend: Clone + Send + Sync + 'static {
         lifecycle::DAY
     }
 }
+
+/// Builds the command for [`Backend::commit`].
+pub type MakeCommand<'a> = dyn Fn(&OpenBucket, CommandId) -> IndexCommand + Send + Sync + 'a;
+/// Builds the query for [`Backend::query`].
+pub type MakeQuery<'a> = dyn Fn(&OpenBucket) -> IndexQuery + Send + Sync + 'a;
 
 /// What operators ask about.
 #[derive(Clone, Copy)]
@@ -255,6 +264,37 @@ pub enum OpError {
     OutcomeUnknown,
 }
 
+impl From<MetadataError> for OpError {
+    fn from(error: MetadataError) -> Self {
+        match error {
+            MetadataError::OutcomeUnknown => Self::OutcomeUnknown,
+            MetadataError::Level { .. } => Self::NotYet(error.to_string()),
+            other => Self::Metadata(other.to_string()),
+        }
+    }
+}
+
+impl From<IndexRefusal> for OpError {
+    fn from(refusal: IndexRefusal) -> Self {
+        match refusal {
+            IndexRefusal::PreconditionFailed => Self::PreconditionFailed,
+            IndexRefusal::NoSuchKey => Self::NoSuchKey,
+            IndexRefusal::NoSuchUpload => Self::NoSuchUpload,
+            IndexRefusal::NoSuchVersion => Self::Read(ReadError::NoSuchVersion),
+            IndexRefusal::IsMarker => Self::IsMarker,
+            IndexRefusal::Locked => Self::Locked,
+            IndexRefusal::InvalidPart(number) => Self::InvalidPart(number),
+            IndexRefusal::InvalidPartOrder => Self::InvalidPartOrder,
+            IndexRefusal::PartTooSmall(number) => Self::PartTooSmall(number),
+            // It may open again, when it is found not to be empty.
+            IndexRefusal::BucketClosed => Self::BucketClosing,
+            // Its reply is no longer known.
+            IndexRefusal::BelowWatermark => Self::OutcomeUnknown,
+            other => Self::Metadata(other.to_string()),
+        }
+    }
+}
+
 impl OpError {
     /// Whether the same request may succeed later.
     pub fn is_retryable(&self) -> bool {
@@ -276,7 +316,7 @@ impl OpError {
     }
 
     /// Metadata answered with what it cannot have been asked.
-    pub(crate) fn unexpected(what: &str) -> Self {
+    pub fn unexpected(what: &str) -> Self {
         Self::Metadata(format!("an unexpected answer to {what}"))
     }
 }

@@ -1,7 +1,7 @@
 //! Listings: one page of keys and common prefixes, and the tokens by which the next page is asked for.
 
-use super::requester::Wants;
-use super::{Backend, OpError};
+use crate::requester::Wants;
+use crate::{Backend, OpError};
 use crate::transfer::Authorise as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -30,7 +30,7 @@ pub struct Page {
 }
 
 /// Lists one page. It shows every PUT that was acknowledged before it began.
-pub async fn page<B: Backend>(backend: &B, wants: &Wants, page: &Page) -> Result<ListPage, OpError> {
+pub async fn page(backend: &dyn Backend, wants: &Wants, page: &Page) -> Result<ListPage, OpError> {
     let most = page.most.min(u32::try_from(LIST_KEYS_MAX).unwrap_or(u32::MAX));
     let list = |bucket| {
         let Page { prefix, delimiter, after, .. } = page.clone();
@@ -40,8 +40,8 @@ pub async fn page<B: Backend>(backend: &B, wants: &Wants, page: &Page) -> Result
 }
 
 /// The same, of all versions; `page.after` is not looked at.
-pub async fn versions<B: Backend>(
-    backend: &B,
+pub async fn versions(
+    backend: &dyn Backend,
     wants: &Wants,
     page: &Page,
     after: Option<(String, Option<VersionRef>)>,
@@ -56,14 +56,13 @@ pub async fn versions<B: Backend>(
     authorised(backend, wants, most, list).await
 }
 
-async fn authorised<B, P, F>(
-    backend: &B,
+async fn authorised<P, F>(
+    backend: &dyn Backend,
     wants: &Wants,
     most: u32,
     list: impl Fn(BucketId) -> F,
 ) -> Result<P, OpError>
 where
-    B: Backend,
     P: Default,
     F: Future<Output = Result<(ConfigVersion, P), OpError>> + Send,
 {

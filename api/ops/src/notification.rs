@@ -2,7 +2,7 @@
 //!
 //! Invariant: no two rules of a bucket match the same change.
 
-use crate::percent::percent_decode;
+use tenfour_outbound::percent::percent_decode;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Searches all stored policies: for statements that can never apply, and for those that a rename would disable.
 
-use super::requester::{StoredPolicy, directory};
+use crate::requester::{StoredPolicy, directory};
 use tenfour_access::policy::Finding;
 use tenfour_access::{Policy, PolicyError};
 use tenfour_metadata::api::Config;

@@ -3,12 +3,12 @@
 //! Conditions are judged before the range, as RFC 9110 (section 13.2.2) has it: what was not modified is told so, whatever
 //! range is asked for.
 
-use super::actions::{GET_OBJECT, LIST_BUCKET, LIST_VERSIONS};
-use super::conditions::{Conditions, IfRange, Verdict};
-use super::encryption::{Sought, unlock};
-use super::requester::{Visitor, Wants};
-use super::{Backend, IndexGroup, OpError};
-use crate::keys::CustomerKey;
+use crate::actions::{GET_OBJECT, LIST_BUCKET, LIST_VERSIONS};
+use crate::conditions::{Conditions, IfRange, Verdict};
+use crate::encryption::{Sought, unlock};
+use crate::requester::{Visitor, Wants};
+use crate::{Backend, IndexGroup, OpError};
+use tenfour_kms::CustomerKey;
 use crate::transfer::{AccessError, Authorise as _, OpenBucket, ReadError, Reading, Wanted};
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -34,9 +34,9 @@ pub struct Asked {
 }
 
 /// What became of it.
-pub enum Opened<B> {
+pub enum Opened {
     /// The object, and what of it is wanted, now that `If-Range` was judged.
-    Reading(Wanted, Reading<B>),
+    Reading(Wanted, Reading),
     /// The client has it already.
     NotModified(Known),
 }
@@ -58,41 +58,41 @@ impl Known {
     }
 
     /// What an object that was opened is known to be.
-    pub fn of<B>(Reading { manifest, attributes, version_id, .. }: Reading<B>) -> Self {
+    pub fn of(Reading { manifest, attributes, version_id, .. }: Reading) -> Self {
         Self { manifest, attributes, version_id }
     }
 }
 
 impl Asked {
     /// Opens an object to read its bytes.
-    pub async fn get<B: Backend>(
+    pub async fn get(
         &self,
-        backend: &B,
+        backend: &dyn Backend,
         wants: &Wants,
         key: &ObjectKey,
-    ) -> Result<Opened<B::Body>, OpError> {
+    ) -> Result<Opened, OpError> {
         self.open(backend, wants, key, (self.wanted, Wanted::All)).await
     }
 
     /// Opens it to know of it. Only a part's place must be asked of the pipeline.
-    pub async fn head<B: Backend>(
+    pub async fn head(
         &self,
-        backend: &B,
+        backend: &dyn Backend,
         wants: &Wants,
         key: &ObjectKey,
-    ) -> Result<Opened<B::Body>, OpError> {
+    ) -> Result<Opened, OpError> {
         let ask = if matches!(self.wanted, Wanted::Part(_)) { self.wanted } else { Wanted::Head };
         self.open(backend, wants, key, (ask, Wanted::Head)).await
     }
 
     /// Asks the pipeline for the first of `ask`, or, when the range does not count, for the second.
-    async fn open<B: Backend>(
+    async fn open(
         &self,
-        backend: &B,
+        backend: &dyn Backend,
         wants: &Wants,
         key: &ObjectKey,
         ask: (Wanted, Wanted),
-    ) -> Result<Opened<B::Body>, OpError> {
+    ) -> Result<Opened, OpError> {
         let sought = match ask.1 {
             Wanted::Head if self.checksums => Sought::Checksums,
             Wanted::Head => Sought::Description,
@@ -146,13 +146,13 @@ impl Asked {
 }
 
 /// Opens an object for somebody who may read it. Who may not list the bucket does not learn either which keys are missing.
-pub async fn open<B: Backend>(
-    backend: &B,
+pub async fn open(
+    backend: &dyn Backend,
     wants: &Wants,
     key: &ObjectKey,
     version: Option<VersionRef>,
     wanted: Wanted,
-) -> Result<Reading<B::Body>, ReadError> {
+) -> Result<Reading, ReadError> {
     let mut wants = looked_at(backend, wants, key, version).await?;
     let mut opened = backend.get(&*wants, key, version, wanted).await;
     // A newer policy wants to know the object.
@@ -170,8 +170,8 @@ pub async fn open<B: Backend>(
 }
 
 /// Decides by what is known before a body is read, and of the object if the decision depends on it: that is known afterwards.
-pub async fn admitted<B: Backend>(
-    backend: &B,
+pub async fn admitted(
+    backend: &dyn Backend,
     wants: Wants,
     key: Option<&ObjectKey>,
     version: Option<VersionRef>,
@@ -190,8 +190,8 @@ pub async fn admitted<B: Backend>(
 }
 
 /// Adds the permission that a conditional write or delete needs: comparing an ETag reveals it, so it takes `s3:GetObject`.
-pub async fn conditional<B: Backend>(
-    backend: &B,
+pub async fn conditional(
+    backend: &dyn Backend,
     wants: &Wants,
     key: &ObjectKey,
     precondition: &Precondition,
@@ -211,8 +211,8 @@ fn denied() -> ReadError {
 }
 
 /// The same request, knowing its object if the decision depends on that.
-pub(super) async fn looked_at<'a, B: Backend>(
-    backend: &B,
+pub(super) async fn looked_at<'a>(
+    backend: &dyn Backend,
     wants: &'a Wants,
     key: &ObjectKey,
     version: Option<VersionRef>,
@@ -229,7 +229,7 @@ pub(super) async fn looked_at<'a, B: Backend>(
 }
 
 /// Whether it would tell somebody that a key or a version is missing who may not know which there are.
-fn hides<B: Backend>(backend: &B, wants: &Wants, key: &ObjectKey, error: &ReadError) -> bool {
+fn hides(backend: &dyn Backend, wants: &Wants, key: &ObjectKey, error: &ReadError) -> bool {
     let action = match error {
         ReadError::NoSuchKey | ReadError::Marker { is_named: false, .. } => LIST_BUCKET,
         ReadError::NoSuchVersion | ReadError::Marker { is_named: true, .. } => LIST_VERSIONS,
@@ -244,7 +244,7 @@ fn hides<B: Backend>(backend: &B, wants: &Wants, key: &ObjectKey, error: &ReadEr
 }
 
 /// The same of an operation that changes an object.
-pub(super) fn hidden<B: Backend>(backend: &B, wants: &Wants, key: &ObjectKey, error: OpError) -> OpError {
+pub(super) fn hidden(backend: &dyn Backend, wants: &Wants, key: &ObjectKey, error: OpError) -> OpError {
     let as_read = match &error {
         OpError::NoSuchKey | OpError::IsMarker => ReadError::NoSuchKey,
         OpError::Read(ReadError::NoSuchVersion) => ReadError::NoSuchVersion,
@@ -254,8 +254,8 @@ pub(super) fn hidden<B: Backend>(backend: &B, wants: &Wants, key: &ObjectKey, er
 }
 
 /// The parts of a version that was opened before, after a number, as long as it is known.
-pub async fn parts<B: Backend>(
-    backend: &B,
+pub async fn parts(
+    backend: &dyn Backend,
     wants: &Wants,
     key: &ObjectKey,
     (version, id): (CommandId, VersionId),
@@ -266,7 +266,7 @@ pub async fn parts<B: Backend>(
         let (bucket, key) = (bucket.id, key.clone());
         IndexQuery::ObjectParts { bucket, key, version, id, after, most }
     };
-    match backend.query(wants, IndexGroup::OfKey(key), query).await? {
+    match backend.query(wants, IndexGroup::OfKey(key), &query).await? {
         IndexAnswer::ObjectParts(page) => page.ok_or(OpError::NoSuchKey),
         _ => Err(OpError::unexpected("ObjectParts")),
     }

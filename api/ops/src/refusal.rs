@@ -3,9 +3,9 @@
 //! A request whose outcome is unknown is `InternalError` (500 over HTTP), not `ServiceUnavailable`: S3 clients retry both, but 503
 //! says that nothing was done, which would be untrue. What carries `retry-after` did nothing.
 
-use super::OpError;
-use super::dates::http_date;
-use crate::keys::KeyError;
+use crate::OpError;
+use crate::dates::http_date;
+use tenfour_kms::KeyError;
 use crate::transfer::{AccessError, ReadError, SourceError, WriteError};
 use std::borrow::Cow;
 use tenfour_access::directory::printable;
@@ -349,5 +349,15 @@ impl From<OpError> for Refusal {
             OpError::Metadata(why) => unavailable(&format!("The metadata service cannot be reached: {why}")),
             OpError::OutcomeUnknown => outcome_unknown(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kms_denial_maps_to_access_denied() {
+        assert_eq!(Refusal::from(KeyError::Denied("no grant".into())).code(), "AccessDenied");
     }
 }

@@ -16,9 +16,9 @@ pub use stored_policy::{POLICY, StoredPolicy};
 pub use trail::{Entry, Trail, Verdict};
 pub use wants::{Visitor, Wants};
 
-use super::dates::iso_date;
-use super::facts::Fact;
-use super::now_ms;
+use crate::dates::iso_date;
+use crate::facts::Fact;
+use crate::now_ms;
 use crate::sessions;
 use crate::transfer::AccessError;
 use std::net::IpAddr;

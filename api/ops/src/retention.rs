@@ -1,16 +1,16 @@
 //! Object lock: which buckets have it, and what may be asked of them.
 
-use super::actions::BYPASS_GOVERNANCE;
-use super::refusal::Refusal;
-use super::requester::{Visitor, Wants};
-use super::{Backend, OpError, amend, attributes, now_ms, reading};
+use crate::actions::BYPASS_GOVERNANCE;
+use crate::refusal::Refusal;
+use crate::requester::{Visitor, Wants};
+use crate::{Backend, OpError, amend, attributes, now_ms, reading};
 use crate::transfer::{AccessError, Authorise as _, Wanted};
 use tenfour_metadata::api::Config;
 use tenfour_metadata::api::index::AttributeChange;
 use tenfour_types::{Headers, ObjectKey, Retention, RetentionMode, VersionRef};
 
 /// Refuses headers that ask for a lock which the new version cannot have.
-pub async fn admit<B: Backend>(backend: &B, wants: &Wants, headers: &Headers) -> Result<(), Refusal> {
+pub async fn admit(backend: &dyn Backend, wants: &Wants, headers: &Headers) -> Result<(), Refusal> {
     if !attributes::ask_for_lock(headers) {
         return Ok(());
     }
@@ -19,7 +19,7 @@ pub async fn admit<B: Backend>(backend: &B, wants: &Wants, headers: &Headers) ->
 }
 
 /// Refuses a bucket without object lock.
-pub async fn must_lock<B: Backend>(backend: &B, wants: &Wants) -> Result<(), OpError> {
+pub async fn must_lock(backend: &dyn Backend, wants: &Wants) -> Result<(), OpError> {
     let has_lock = |config: &Config| -> Result<bool, AccessError> {
         Ok(config.settings_of(wants.check(config)?.id).object_lock.is_some())
     };
@@ -32,7 +32,7 @@ pub async fn must_lock<B: Backend>(backend: &B, wants: &Wants) -> Result<(), OpE
 
 /// Whether a request may end or shorten retentions in governance mode, as it wants to. It goes on without that right if it has not got it, and
 /// loses what it began with the right when that is taken away meanwhile.
-pub fn bypassing<B: Backend>(backend: &B, wants: &Wants, is_wanted: bool) -> (Wants, bool) {
+pub fn bypassing(backend: &dyn Backend, wants: &Wants, is_wanted: bool) -> (Wants, bool) {
     if is_wanted && wants.may(&backend.config(), BYPASS_GOVERNANCE) {
         return (wants.also(BYPASS_GOVERNANCE), true);
     }
@@ -40,8 +40,8 @@ pub fn bypassing<B: Backend>(backend: &B, wants: &Wants, is_wanted: bool) -> (Wa
 }
 
 /// Sets or removes the retention of a version. `bypass` is the request's `x-amz-bypass-governance-retention`.
-pub async fn set<B: Backend>(
-    backend: &B,
+pub async fn set(
+    backend: &dyn Backend,
     wants: &Wants,
     key: &ObjectKey,
     mut version: Option<VersionRef>,
@@ -71,8 +71,8 @@ pub async fn set<B: Backend>(
 
 /// Whether a request that was rejected as locked is worth a retry: the retention has ended by the local clock, and the cluster time, which
 /// lags behind, has now been brought up to its end.
-pub(super) async fn has_just_ended<B: Backend>(
-    backend: &B,
+pub(super) async fn has_just_ended(
+    backend: &dyn Backend,
     wants: &Wants,
     key: &ObjectKey,
     version: Option<VersionRef>,

@@ -1,10 +1,9 @@
 //! What a front (HTTP or RDMA) hands to the pipelines `put` and `get`, and what it gets back. No protocol's types in here.
 
-use crate::acls;
+use crate::stored_acls;
 use crate::notification::{DOCUMENT, Rules, parse_arn};
 use crate::transport::Transports;
 use bytes::Bytes;
-use std::future::Future;
 use std::ops::Deref;
 use std::sync::Arc;
 use tenfour_encryption::DataKey;
@@ -79,7 +78,7 @@ impl OpenBucket {
 
     /// The same, for this request.
     pub fn asked_by(mut self, who: &dyn Authorise, config: &Config) -> Self {
-        self.writer = acls::count(&self.settings).then(|| who.writer(config)).flatten().map(Arc::from);
+        self.writer = stored_acls::count(&self.settings).then(|| who.writer(config)).flatten().map(Arc::from);
         self.asker = self.settings.documents.contains_key(DOCUMENT).then(|| Arc::new(who.asker()));
         self
     }
@@ -114,7 +113,7 @@ impl OpenBucket {
             let until_ms = now_ms.saturating_add(default.days().saturating_mul(DAY_MS));
             attributes.retention = Some(Retention { mode: default.mode, until_ms });
         }
-        acls::settle(&mut attributes, &self.bucket, &self.settings, self.writer.as_deref());
+        stored_acls::settle(&mut attributes, &self.bucket, &self.settings, self.writer.as_deref());
         let stores = self.asker.as_ref().map(|asker| asker.stores).unwrap_or_default();
         let notice = self.notice(stores, key, now_ms);
         let is_plain = !self.has_versions() && attributes == Attributes::default() && notice.is_none();
@@ -147,6 +146,7 @@ pub enum AccessError {
 
 /// The bytes of an object on their way in, in order. The checksums that the client gave are computed as they pass; the MD5 is
 /// not, since that is better done for many objects side by side.
+#[async_trait::async_trait]
 pub trait Source: Send {
     /// How many there will be.
     fn size(&self) -> u64;
@@ -156,11 +156,11 @@ pub trait Source: Send {
         true
     }
     /// Waits until the client has sent more, where that can be told before memory is there for it. Nothing is lost when this is dropped.
-    fn ready(&mut self) -> impl Future<Output = Result<(), SourceError>> + Send {
-        async { Ok(()) }
+    async fn ready(&mut self) -> Result<(), SourceError> {
+        Ok(())
     }
     /// Fills the beginning of `into`: at least one byte unless the end was reached, then 0.
-    fn read(&mut self, into: &mut [u8]) -> impl Future<Output = Result<usize, SourceError>> + Send;
+    async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError>;
     /// Whether the MD5 of the bytes has to be known, whatever the ETag is.
     fn wants_md5(&self) -> bool {
         false
@@ -179,7 +179,7 @@ pub trait Source: Send {
     }
     /// Called once, after exactly [`Source::size`] bytes: verifies what the client said of them (length, Content-MD5,
     /// `x-amz-checksum-*`, signed payload hash, trailers). Nothing is committed when this fails.
-    fn finish(&mut self, digested: Digested) -> impl Future<Output = Result<Summary, SourceError>> + Send;
+    async fn finish(&mut self, digested: Digested) -> Result<Summary, SourceError>;
 }
 
 /// What whoever took the bytes of a [`Source`] found them to be.
@@ -238,7 +238,7 @@ pub enum Destination {
     Object {
         /// Its key.
         key: ObjectKey,
-        /// What it carries, with its attributes among it ([`crate::ops::attributes`]).
+        /// What it carries, with its attributes among it ([`crate::attributes`]).
         headers: Headers,
         /// What must hold of the object there.
         precondition: Precondition,
@@ -301,7 +301,7 @@ impl Wanted {
 }
 
 /// An object being read.
-pub struct Reading<B> {
+pub struct Reading<B = Box<dyn Sink>> {
     /// What is known about it.
     pub manifest: Arc<Manifest>,
     /// What belongs to it beside that.
@@ -319,12 +319,21 @@ pub struct Reading<B> {
     pub body: B,
 }
 
+impl<B: Sink + 'static> Reading<B> {
+    /// Erases the type of the body.
+    pub fn boxed(self) -> Reading {
+        let Self { manifest, attributes, version_id, parts, range, transports, body } = self;
+        Reading { manifest, attributes, version_id, parts, range, transports, body: Box::new(body) }
+    }
+}
+
 /// The bytes of an object on their way out.
+#[async_trait::async_trait]
 pub trait Sink: Send {
     /// Gives the key of an object that is encrypted, before its first bytes are asked for.
     fn unlock(&mut self, _: DataKey) {}
     /// The next bytes; `None` at the end.
-    fn next(&mut self) -> impl Future<Output = Option<Result<Bytes, ReadError>>> + Send;
+    async fn next(&mut self) -> Option<Result<Bytes, ReadError>>;
 }
 
 /// Why a write failed. Nothing is visible, unless it says that the outcome is unknown.

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tenfour_rdma::Provider;
 
 /// All there are, in the order in which they are named.
-pub(crate) const PROVIDERS: [Provider; 3] = [Provider::Verbs, Provider::Shm, Provider::Tcp];
+pub const PROVIDERS: [Provider; 3] = [Provider::Verbs, Provider::Shm, Provider::Tcp];
 
 /// The bytes were in the gateway's cache: no shard was moved.
 const CACHED: u8 = 1 << 7;
@@ -82,13 +82,13 @@ impl TrafficByTransport {
         }
     }
 
-    pub(crate) fn stored(&self, provider: Provider, bytes: usize) {
+    pub fn stored(&self, provider: Provider, bytes: usize) {
         let traffic = self.of(provider);
         traffic.stored_shards.fetch_add(1, Ordering::Relaxed);
         traffic.stored_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    pub(crate) fn fetched(&self, provider: Provider, bytes: usize) {
+    pub fn fetched(&self, provider: Provider, bytes: usize) {
         let traffic = self.of(provider);
         traffic.fetched_shards.fetch_add(1, Ordering::Relaxed);
         traffic.fetched_bytes.fetch_add(bytes as u64, Ordering::Relaxed);

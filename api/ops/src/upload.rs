@@ -1,10 +1,10 @@
 //! Multipart uploads: begin, list, complete, abort. Parts themselves are stored by the PUT pipeline.
 
-use super::checksum::{multipart_etag, name, of_parts};
-use super::encryption::asked::KEY_ID;
-use super::encryption::{Encrypting, told};
-use super::requester::{Visitor, Wants};
-use super::{Backend, IndexGroup, OpError, attributes, facts, now_ms, reading};
+use crate::checksum::{multipart_etag, name, of_parts};
+use crate::encryption::asked::KEY_ID;
+use crate::encryption::{Encrypting, told};
+use crate::requester::{Visitor, Wants};
+use crate::{Backend, IndexGroup, OpError, attributes, facts, now_ms, reading};
 use crate::transfer::{Authorise, OpenBucket, WriteError};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -26,8 +26,8 @@ pub const DEFAULT_CHECKSUM: (ChecksumKind, bool) = (ChecksumKind::Crc64Nvme, tru
 const PARTS_AT_ONCE: u32 = 1000;
 
 /// Begins an upload.
-pub async fn create<B: Backend>(
-    backend: &B,
+pub async fn create(
+    backend: &dyn Backend,
     wants: &Wants,
     key: &ObjectKey,
     mut headers: Headers,
@@ -49,15 +49,15 @@ pub async fn create<B: Backend>(
         IndexCommand::CreateUpload { bucket: bucket.id, key: key.clone(), headers, checksum, created_ms }
     };
     let who = encrypting.watch(wants);
-    let done = backend.commit(&who, key, command).await;
+    let done = backend.commit(&who, key, &command).await;
     done.map_err(|error| if who.has_changed() { WriteError::EncryptionChanged.into() } else { error })?;
     let id = sent.lock().take();
     id.map(UploadId).ok_or_else(|| OpError::unexpected("CreateUpload"))
 }
 
 /// One page of an upload's parts.
-pub async fn parts<B: Backend>(
-    backend: &B,
+pub async fn parts(
+    backend: &dyn Backend,
     who: &dyn Authorise,
     key: &ObjectKey,
     upload: UploadId,
@@ -66,14 +66,14 @@ pub async fn parts<B: Backend>(
 ) -> Result<PartView, OpError> {
     let query =
         |bucket: &OpenBucket| IndexQuery::Parts { bucket: bucket.id, key: key.clone(), upload, after, most };
-    match backend.query(who, IndexGroup::OfKey(key), query).await? {
+    match backend.query(who, IndexGroup::OfKey(key), &query).await? {
         IndexAnswer::Parts(view) => view.ok_or(OpError::NoSuchUpload),
         _ => Err(OpError::unexpected("Parts")),
     }
 }
 
 /// The same request for an upload, knowing who initiated it and how it is encrypted: who begins it says so, and policies that want it ask about its parts too.
-pub async fn knowing<B: Backend>(backend: &B, wants: Wants, key: &str, upload: &str) -> Wants {
+pub async fn knowing(backend: &dyn Backend, wants: Wants, key: &str, upload: &str) -> Wants {
     if wants.is_allowed(&backend.config()) {
         return wants;
     }
@@ -107,8 +107,8 @@ pub fn kept_kind(view: &UploadView, chosen: Option<ChecksumKind>) -> Result<Chec
 }
 
 /// Lets an upload and its parts go.
-pub async fn abort<B: Backend>(
-    backend: &B,
+pub async fn abort(
+    backend: &dyn Backend,
     wants: &Wants,
     key: &ObjectKey,
     upload: UploadId,
@@ -118,7 +118,7 @@ pub async fn abort<B: Backend>(
         key: key.clone(),
         upload,
     };
-    backend.commit(wants, key, command).await.map(drop)
+    backend.commit(wants, key, &command).await.map(drop)
 }
 
 /// A part as the client names it in Complete.
@@ -161,8 +161,8 @@ pub struct Completed {
 }
 
 /// Makes the parts the object, which leaves the upload as it is where its key is refused. Completing again what was completed succeeds.
-pub async fn complete<B: Backend>(
-    backend: &B,
+pub async fn complete(
+    backend: &dyn Backend,
     wants: &Wants,
     key: &ObjectKey,
     upload: UploadId,
@@ -196,7 +196,7 @@ pub async fn complete<B: Backend>(
         }
     };
     let who = encrypting.watch(wants);
-    let done = backend.commit(&who, key, command).await;
+    let done = backend.commit(&who, key, &command).await;
     let done =
         done.map_err(|error| if who.has_changed() { WriteError::EncryptionChanged.into() } else { error })?;
     let (etag, id) = match done {
@@ -217,8 +217,8 @@ fn in_order(parts: &[Named]) -> Result<(), OpError> {
     if ascending { Ok(()) } else { Err(OpError::InvalidPartOrder) }
 }
 
-async fn all_parts<B: Backend>(
-    backend: &B,
+async fn all_parts(
+    backend: &dyn Backend,
     wants: &Wants,
     key: &ObjectKey,
     upload: UploadId,
@@ -325,7 +325,7 @@ fn unknown(upload: UploadId, completion: &Completion) -> Manifest {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ops::checksum::Hasher;
+    use crate::checksum::Hasher;
 
     const UPLOAD: UploadId = UploadId(CommandId { lease: LeaseId(1), sequence: 7 });
 

@@ -1,7 +1,7 @@
 //! Uploads in progress, over all index groups, in the order of keys and ids.
 
-use super::requester::Wants;
-use super::{Backend, IndexGroup, OpError};
+use crate::requester::Wants;
+use crate::{Backend, IndexGroup, OpError};
 use crate::transfer::OpenBucket;
 use std::collections::BTreeSet;
 use tenfour_metadata::MetadataError;
@@ -34,7 +34,7 @@ pub struct Uploads {
 }
 
 /// Lists uploads in progress, over all index groups.
-pub async fn list<B: Backend>(backend: &B, wants: &Wants, page: &UploadsPage) -> Result<Uploads, OpError> {
+pub async fn list(backend: &dyn Backend, wants: &Wants, page: &UploadsPage) -> Result<Uploads, OpError> {
     let most = page.most.min(LIST_KEYS_MAX as u32) as usize;
     let mut found = Uploads::default();
     // A marker below a prefix that is rolled up is one past that prefix: it was told on an earlier page.
@@ -87,8 +87,8 @@ fn common_prefix(key: &str, page: &UploadsPage) -> Option<String> {
 }
 
 /// The next uploads of all groups, merged, at most 1,000, all of them in order.
-async fn batch<B: Backend>(
-    backend: &B,
+async fn batch(
+    backend: &dyn Backend,
     wants: &Wants,
     page: &UploadsPage,
     after: Option<(String, Option<UploadId>)>,
@@ -101,7 +101,7 @@ async fn batch<B: Backend>(
             after: after.clone(),
             most: LIST_KEYS_MAX as u32,
         };
-        match backend.query(wants, IndexGroup::Id(group), query).await? {
+        match backend.query(wants, IndexGroup::Id(group), &query).await? {
             IndexAnswer::Uploads(uploads) => merged.extend(uploads),
             _ => return Err(OpError::unexpected("Uploads")),
         }

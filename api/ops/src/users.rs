@@ -2,7 +2,7 @@
 //!
 //! Anybody can ask for unknown users, so that such questions to the metadata service are gathered.
 
-use super::{Backend, OpError};
+use crate::{Backend, OpError};
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata::api::Config;
@@ -13,8 +13,8 @@ use tokio::time::Instant;
 const REFRESH_EVERY: Duration = Duration::from_millis(50);
 
 /// Asks for the newest users, at most so often, and once for all who wait.
-pub struct Refresher<B> {
-    backend: B,
+pub struct Refresher {
+    backend: Arc<dyn Backend>,
     last: Mutex<Option<Asked>>,
 }
 
@@ -25,9 +25,9 @@ struct Asked {
     failed: Option<(Instant, OpError)>,
 }
 
-impl<B: Backend> Refresher<B> {
+impl Refresher {
     /// Over a backend's users.
-    pub fn new(backend: B) -> Self {
+    pub fn new(backend: Arc<dyn Backend>) -> Self {
         Self { backend, last: Mutex::new(None) }
     }
 

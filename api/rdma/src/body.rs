@@ -7,14 +7,13 @@
 //! Invariant: `finish` succeeds only when exactly the announced bytes came, their BLAKE3 is that of the authenticated message, and
 //! every digest and checksum that the client gave is right.
 
-use super::context::{Asked, Context};
-use super::following::Following;
-use super::memory::{Lender, Permit};
-use crate::ops::Backend;
-use crate::ops::checksum::{Hashers, name};
-use crate::ops::pace::Pace;
-use crate::ops::refusal::Refusal;
-use crate::transfer::{Digested, Source, SourceError, Summary, WriteError};
+use crate::context::{Asked, Context};
+use crate::following::Following;
+use crate::memory::{Lender, Permit};
+use tenfour_ops::checksum::{Hashers, name};
+use tenfour_ops::pace::Pace;
+use tenfour_ops::refusal::Refusal;
+use tenfour_ops::transfer::{Digested, Source, SourceError, Summary, WriteError};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
@@ -57,8 +56,8 @@ impl Expected {
 }
 
 /// The bytes of one PUT.
-pub(super) struct Body<'a, B> {
-    context: &'a Context<B>,
+pub(super) struct Body<'a> {
+    context: &'a Context,
     size: u64,
     passed: u64,
     way: Way<'a>,
@@ -98,10 +97,10 @@ pub(super) struct Piece {
     pub(super) rest: Range<usize>,
 }
 
-impl<'a, B: Backend> Body<'a, B> {
+impl<'a> Body<'a> {
     /// Opens it. Nothing is granted or read before the first byte is asked for.
     pub(super) fn open(
-        context: &'a Context<B>,
+        context: &'a Context,
         content: Content,
         expected: Expected,
         asked: &'a mut Asked,
@@ -161,7 +160,7 @@ impl<'a, B: Backend> Body<'a, B> {
 
 impl Push<'_> {
     /// Grants as much as there is memory for; waits for some only when the client has none.
-    async fn grant<B: Backend>(&mut self, context: &Context<B>, size: u64) -> Result<(), SourceError> {
+    async fn grant(&mut self, context: &Context, size: u64) -> Result<(), SourceError> {
         while self.open.len() < CHUNKS_OPEN_MAX && self.granted < size {
             let bytes = usize::try_from(size - self.granted).unwrap_or(usize::MAX).min(CHUNK_BYTES);
             let Some((mut buffer, permit)) = lend(&context.lender, bytes, self.open.is_empty()).await? else {
@@ -181,9 +180,9 @@ impl Push<'_> {
         Ok(())
     }
 
-    async fn next<B: Backend>(
+    async fn next(
         &mut self,
-        context: &Context<B>,
+        context: &Context,
         size: u64,
         pace: &mut Pace,
     ) -> Result<Piece, SourceError> {
@@ -212,7 +211,7 @@ impl Push<'_> {
 
 impl Pull {
     /// Begins as many READs as there is memory for; waits for some only when none is on its way.
-    async fn begin<B: Backend>(&mut self, context: &Context<B>) -> Result<(), SourceError> {
+    async fn begin(&mut self, context: &Context) -> Result<(), SourceError> {
         while self.reads.len() < CHUNKS_OPEN_MAX
             && let Some(range) = self.ranges.front_mut()
         {
@@ -232,9 +231,9 @@ impl Pull {
         Ok(())
     }
 
-    async fn next<B: Backend>(
+    async fn next(
         &mut self,
-        context: &Context<B>,
+        context: &Context,
         pace: &mut Pace,
     ) -> Result<Piece, SourceError> {
         self.begin(context).await?;
@@ -283,7 +282,8 @@ pub(super) fn copy_piece(current: &mut Option<Piece>, into: &mut [u8]) -> usize 
     bytes
 }
 
-impl<B: Backend> Source for Body<'_, B> {
+#[async_trait::async_trait]
+impl Source for Body<'_> {
     fn size(&self) -> u64 {
         self.size
     }

@@ -1,11 +1,11 @@
 //! Buckets: create, list, remove. They come with the operations for objects, and a word behind the bucket's name
 //! (`tenfour_types::native::buckets`).
 
-use super::context::{Asked, Context};
-use super::listing::{Listing, Stream, wrong_token};
-use super::objects::{asking, wants};
-use crate::ops::refusal::Refusal;
-use crate::ops::{Backend, acls, buckets};
+use crate::context::{Asked, Context};
+use crate::listing::{Listing, Stream, wrong_token};
+use crate::objects::{asking, wants};
+use tenfour_ops::refusal::Refusal;
+use tenfour_ops::{acls, buckets};
 use tenfour_access::acl_request::Asked as Acl;
 use tenfour_metadata::api::Bucket;
 use tenfour_metadata::api::cluster::BucketSettings;
@@ -15,7 +15,7 @@ use tenfour_types::{BucketName, ETag, Headers};
 /// Buckets have none.
 const NO_ETAG: ETag = ETag { md5: [0; 16], parts: None };
 
-impl<B: Backend> Context<B> {
+impl Context {
     /// Answers a request of a bucket itself; of all, when the name is empty.
     pub(super) async fn bucket(
         &self,
@@ -33,7 +33,7 @@ impl<B: Backend> Context<B> {
             Operation::Delete { .. } => {
                 let wants = wants(self, name, expected_owner)?;
                 let wants = asking(&wants, "DeleteBucket", None, Versions::None, &Headers::default());
-                buckets::remove(&self.shared.backend, &wants).await?;
+                buckets::remove(&*self.shared.backend, &wants).await?;
                 Ok(Answer::Deleted)
             }
             _ => Err(Refusal::new(
@@ -46,7 +46,7 @@ impl<B: Backend> Context<B> {
     async fn create_bucket(&self, name: &str) -> Result<Answer, Refusal> {
         let refused = |error: tenfour_types::NameError| Refusal::new("InvalidBucketName", error.to_string());
         let name = BucketName::new(name).map_err(refused)?;
-        let (backend, who) = (&self.shared.backend, &self.requester);
+        let (backend, who) = (&*self.shared.backend, &self.requester);
         let mut settings = BucketSettings::default();
         acls::begin(backend, (who, &name), None, &Acl::default(), &mut settings).await?;
         buckets::create(backend, who, name, settings).await?;
@@ -60,7 +60,7 @@ impl<B: Backend> Context<B> {
             From::After(name) | From::Token(name) if BucketName::new(&name).is_ok() => name,
             From::After(_) | From::Token(_) => return Err(wrong_token()),
         };
-        let (_, all) = buckets::list(&self.shared.backend, &self.requester).await?;
+        let (_, all) = buckets::list(&*self.shared.backend, &self.requester).await?;
         let is_asked = |name: &str| name.starts_with(&listing.prefix) && name > after.as_str();
         let mut found: Vec<_> =
             all.into_iter().filter(|bucket| is_asked(bucket.name.as_str())).map(shown).collect();

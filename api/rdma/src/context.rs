@@ -2,21 +2,21 @@
 //!
 //! Invariant: a request is answered once, by [`Context::finish`]; from then on its id is free.
 
-use super::channel::Outgoing;
-use super::counted::{Counted, Outcome};
-use super::following::{Follower, Following};
-use super::memory::{Lender, Permit};
-use super::slots::Slots;
-use super::users::{Member, Users};
-use crate::audit::{AuditLog, Record, UNLOGGED};
-use crate::counters::Requests;
-use crate::keys::CustomerKey;
-use crate::ops::key_uses::KeyUses;
-use crate::ops::refusal::{Refusal, Retry};
-use crate::ops::requester::{Arrival, Requester};
-use crate::ops::{Backend, now_ms};
-use crate::percent::percent_encode;
-use crate::transport::Transports;
+use crate::channel::Outgoing;
+use crate::counted::{Counted, Outcome};
+use crate::following::{Follower, Following};
+use crate::memory::{Lender, Permit};
+use crate::slots::Slots;
+use crate::users::{Member, Users};
+use tenfour_ops::audit::{AuditLog, Record, UNLOGGED};
+use tenfour_ops::counters::Requests;
+use tenfour_kms::CustomerKey;
+use tenfour_ops::key_uses::KeyUses;
+use tenfour_ops::refusal::{Refusal, Retry};
+use tenfour_ops::requester::{Arrival, Requester};
+use tenfour_ops::{Backend, now_ms};
+use tenfour_outbound::percent::percent_encode;
+use tenfour_ops::transport::Transports;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,9 +26,9 @@ use tenfour_types::native::{self, Answer, Operation, Request, ToClient, Versions
 use tokio::sync::{Semaphore, mpsc};
 
 /// What all sessions of a door have in common.
-pub(super) struct Shared<B> {
-    pub(super) backend: B,
-    pub(super) uses: KeyUses<B>,
+pub(super) struct Shared {
+    pub(super) backend: Arc<dyn Backend>,
+    pub(super) uses: KeyUses,
     pub(super) users: Users,
     pub(super) silence_max: Duration,
     pub(super) stop_within: Duration,
@@ -37,8 +37,8 @@ pub(super) struct Shared<B> {
 }
 
 /// What the tasks of a session have in common.
-pub(super) struct Context<B> {
-    pub(super) shared: Arc<Shared<B>>,
+pub(super) struct Context {
+    pub(super) shared: Arc<Shared>,
     pub(super) requester: Requester,
     pub(super) outgoing: Outgoing,
     pub(super) lender: Lender,
@@ -101,7 +101,7 @@ impl Asked {
 /// The last bytes of a GET, to be posted in one step with the answer.
 pub(super) type Last = Option<(Frozen, Remote, Permit)>;
 
-impl<B: Backend> Context<B> {
+impl Context {
     /// Notes who sent a request and what it is for, and refuses it while it could not be logged, where that is wished.
     pub(super) fn audited(&self, asked: &mut Asked, request: &Request) -> Result<(), Refusal> {
         self.shared.uses.note(&self.requester, "s3");

@@ -1,9 +1,9 @@
 //! What is counted of a request over RDMA. The native protocol has codes of errors, and no other status.
 
-use crate::counters::{BucketCounters, Carrier, Ended, Operation, Requests, SlowRequest};
-use crate::ops::now_ms;
-use crate::ops::refusal::Refusal;
-use crate::percent::percent_encode;
+use tenfour_ops::counters::{BucketCounters, Carrier, Ended, Operation, Requests, SlowRequest};
+use tenfour_ops::now_ms;
+use tenfour_ops::refusal::Refusal;
+use tenfour_outbound::percent::percent_encode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata::api::Config;
@@ -101,7 +101,7 @@ fn status_of(refusal: &Refusal) -> u16 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ops::refusal::slow_down;
+    use tenfour_ops::refusal::slow_down;
 
     #[test]
     fn what_the_gateway_cannot_do_is_told_from_what_clients_do_wrong() {

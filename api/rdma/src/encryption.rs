@@ -2,18 +2,17 @@
 //!
 //! Invariant: a client's key is taken over an encrypted connection alone.
 
-use super::context::Context;
-use crate::keys::{Asked, CustomerKey};
-use crate::ops::Backend;
-use crate::ops::encryption::asked::{self, AES256, OWN, is_about, two_modes};
-use crate::ops::facts;
-use crate::ops::refusal::Refusal;
-use crate::ops::requester::Wants;
+use crate::context::Context;
+use tenfour_kms::{Asked, CustomerKey};
+use tenfour_ops::encryption::asked::{self, AES256, OWN, is_about, two_modes};
+use tenfour_ops::facts;
+use tenfour_ops::refusal::Refusal;
+use tenfour_ops::requester::Wants;
 use tenfour_encryption::DataKey;
 use tenfour_types::Headers;
 use tenfour_types::native::{self, Request};
 
-impl<B: Backend> Context<B> {
+impl Context {
     /// The key that came with a request.
     pub(super) fn customer_key(
         &self,

@@ -1,8 +1,8 @@
 //! S3 over RDMA, the native protocol: the server for clients from outside, their sessions, and the operations behind them.
 //!
-//! What is said on the wire is in `tenfour_types::native` and in `docs/PROTOCOL.md`. A connection passes: [`server`] (limits, memory)
-//! → [`login`] (who) → [`session`] (frames, many requests at once) → [`objects`], [`uploads`], [`listing`], [`buckets`] → [`crate::ops`] and the
-//! pipelines, the same that the HTTP front stands on. [`body`] brings the bytes of a PUT in.
+//! What is said on the wire is in `tenfour_types::native` and in `docs/PROTOCOL.md`. A connection passes: `server` (limits, memory)
+//! → `login` (who) → `session` (frames, many requests at once) → `objects`, `uploads`, `listing`, `buckets` → [`tenfour_ops`] and the
+//! pipelines, the same that the HTTP front stands on. `body` brings the bytes of a PUT in.
 //!
 //! [`token`] is another way in: HTTP carries the requests, RDMA their bodies.
 //!
@@ -29,8 +29,8 @@ mod users;
 
 pub use server::{DoorError, DoorStatus, RdmaServer};
 
-use crate::audit::AuditLog;
-use crate::counters::Requests;
+use tenfour_ops::audit::AuditLog;
+use tenfour_ops::counters::Requests;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_rdma::{ListenAt, Tunables};

@@ -1,13 +1,12 @@
 //! Listings, streamed: entries in messages that the client pays for with its word, page by page from the index.
 
-use super::context::{Asked, Context};
-use super::following::Following;
-use super::objects::asking;
-use crate::ops::Backend;
-use crate::ops::listing::{self, Page};
-use crate::ops::refusal::Refusal;
-use crate::ops::requester::Wants;
-use crate::transfer::SourceError;
+use crate::context::{Asked, Context};
+use crate::following::Following;
+use crate::objects::asking;
+use tenfour_ops::listing::{self, Page};
+use tenfour_ops::refusal::Refusal;
+use tenfour_ops::requester::Wants;
+use tenfour_ops::transfer::SourceError;
 use tenfour_metadata::api::ListEntry;
 use tenfour_metadata::api::index::{self, VersionListEntry};
 use tenfour_types::limits::{KEY_BYTES_MAX, LIST_KEYS_MAX};
@@ -32,7 +31,7 @@ pub(super) struct Listing {
     pub(super) window: u32,
 }
 
-impl<B: Backend> Context<B> {
+impl Context {
     pub(super) async fn list(
         &self,
         wants: &Wants,
@@ -55,7 +54,7 @@ impl<B: Backend> Context<B> {
                 after: after.take(),
                 most,
             };
-            let found = listing::page(&self.shared.backend, wants, &page).await?;
+            let found = listing::page(&*self.shared.backend, wants, &page).await?;
             after = found.entries.last().map(|entry| entry.sort_key().to_owned());
             sent += found.entries.len() as u64;
             for entry in found.entries {
@@ -92,7 +91,7 @@ impl<B: Backend> Context<B> {
                 after: None,
                 most,
             };
-            let found = listing::versions(&self.shared.backend, wants, &page, after.take()).await?;
+            let found = listing::versions(&*self.shared.backend, wants, &page, after.take()).await?;
             after = found.entries.last().map(|entry| match entry {
                 VersionListEntry::Version(entry) => {
                     (entry.key.clone(), Some(VersionRef::Id(entry.attributes.id)))
@@ -197,8 +196,8 @@ impl Line for VersionEntry {
 }
 
 /// Lines on their way, in messages as long as may be.
-pub(super) struct Stream<'a, B, E> {
-    context: &'a Context<B>,
+pub(super) struct Stream<'a, E> {
+    context: &'a Context,
     id: u32,
     following: &'a mut mpsc::Receiver<Following>,
     /// Messages that may be sent.
@@ -207,8 +206,8 @@ pub(super) struct Stream<'a, B, E> {
     bytes: usize,
 }
 
-impl<'a, B: Backend, E: Line> Stream<'a, B, E> {
-    pub(super) fn begin(context: &'a Context<B>, window: u32, asked: &'a mut Asked) -> Result<Self, Refusal> {
+impl<'a, E: Line> Stream<'a, E> {
+    pub(super) fn begin(context: &'a Context, window: u32, asked: &'a mut Asked) -> Result<Self, Refusal> {
         let id = asked.id;
         let Some(following) = &mut asked.following else { return Err(SourceError::Truncated.into()) };
         let mut stream = Self { context, id, following, credit: 0, entries: Vec::new(), bytes: 0 };

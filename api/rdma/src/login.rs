@@ -4,12 +4,12 @@
 //! the metadata service whether the cached users are old. Only who has proved to know the secret key of temporary credentials hears that they have
 //! expired.
 
-use crate::ops::refusal::Refusal;
-use crate::ops::requester::Requester;
-use crate::ops::users::Refresher;
-use crate::ops::{Backend, OpError, now_ms};
-use crate::sessions::{self, TokenError};
-use crate::transfer::AccessError;
+use tenfour_ops::refusal::Refusal;
+use tenfour_ops::requester::Requester;
+use tenfour_ops::users::Refresher;
+use tenfour_ops::{Backend, OpError, now_ms};
+use tenfour_ops::sessions::{self, TokenError};
+use tenfour_ops::transfer::AccessError;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,16 +48,16 @@ pub(super) enum LoginError {
 }
 
 /// What a gateway asks logins for.
-pub(super) struct Logins<B> {
-    backend: B,
-    refresher: Refresher<B>,
+pub(super) struct Logins {
+    backend: Arc<dyn Backend>,
+    refresher: Refresher,
     region: String,
     /// Stands for the secret of users that are not there.
     nobodys_secret: String,
 }
 
-impl<B: Backend> Logins<B> {
-    pub(super) fn new(backend: B, region: &str) -> Self {
+impl Logins {
+    pub(super) fn new(backend: Arc<dyn Backend>, region: &str) -> Self {
         Self {
             refresher: Refresher::new(backend.clone()),
             backend,

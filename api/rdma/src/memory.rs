@@ -6,7 +6,7 @@
 //! **Nobody waits for memory while holding some** of it that does not come back by itself: whoever holds memory finishes. A user has
 //! at most half of the shared pool.
 
-use super::RdmaConfig;
+use crate::RdmaConfig;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_rdma::{Buffer, ClusterKey, Domain, DomainConfig, OpenError, Pool, Provider, providers_of};

@@ -1,19 +1,19 @@
 //! Objects: put, get, head, delete.
 
-use super::body::{Body, Expected};
-use super::context::{Asked, Context, Last};
-use super::encryption;
-use super::memory::Permit;
-use crate::keys::CustomerKey;
-use crate::ops::conditions::{Conditions, IfRange, Tag};
-use crate::ops::delete::{self, Deleted, Deletion};
-use crate::ops::encryption::{Encrypting, tells_checksums, told};
-use crate::ops::headers::{check_size, is_kept};
-use crate::ops::reading::{self, Known, Opened};
-use crate::ops::refusal::{Refusal, slow_down};
-use crate::ops::requester::Wants;
-use crate::ops::{Backend, OpError, actions, attributes, facts, retention};
-use crate::transfer::{Destination, ReadError, Reading, Sink, Stored, Summary, Wanted};
+use crate::body::{Body, Expected};
+use crate::context::{Asked, Context, Last};
+use crate::encryption;
+use crate::memory::Permit;
+use tenfour_kms::CustomerKey;
+use tenfour_ops::conditions::{Conditions, IfRange, Tag};
+use tenfour_ops::delete::{self, Deleted, Deletion};
+use tenfour_ops::encryption::{Encrypting, tells_checksums, told};
+use tenfour_ops::headers::{check_size, is_kept};
+use tenfour_ops::reading::{self, Known, Opened};
+use tenfour_ops::refusal::{Refusal, slow_down};
+use tenfour_ops::requester::Wants;
+use tenfour_ops::{OpError, actions, attributes, facts, retention};
+use tenfour_ops::transfer::{Destination, ReadError, Reading, Sink, Stored, Summary, Wanted};
 use std::collections::VecDeque;
 use tenfour_metadata::api::{Precondition, index as metadata};
 use tenfour_rdma::{Buffer, Completion, OperationError, Remote};
@@ -27,8 +27,8 @@ use tenfour_types::{BucketName, ChecksumKind, Headers, ObjectKey, VersionRef};
 const DEFAULT_KIND: ChecksumKind = ChecksumKind::Crc64Nvme;
 
 /// Who asks, for which bucket.
-pub(super) fn wants<B: Backend>(
-    context: &Context<B>,
+pub(super) fn wants(
+    context: &Context,
     bucket: &str,
     expected_owner: Option<&str>,
 ) -> Result<Wants, Refusal> {
@@ -147,7 +147,7 @@ fn info(Known { manifest, attributes, version_id }: &Known, parts: Option<u32>) 
     }
 }
 
-impl<B: Backend> Context<B> {
+impl Context {
     pub(super) async fn head(
         &self,
         wants: &Wants,
@@ -159,7 +159,7 @@ impl<B: Backend> Context<B> {
         let wants = &encryption::knowing(wants, with.customer_key.as_ref());
         let key = object_key(key)?;
         let asked = asked(read, versions, with.customer_key.take())?;
-        match asked.head(&self.shared.backend, wants, &key).await? {
+        match asked.head(&*self.shared.backend, wants, &key).await? {
             Opened::NotModified(known) => {
                 Ok(Answer::NotModified { object: self.unread(wants, &known, None) })
             }
@@ -179,7 +179,7 @@ impl<B: Backend> Context<B> {
     /// What is told of an object whose bytes are not read: its checksums too, unless its key is refused to who asks.
     fn unread(&self, wants: &Wants, known: &Known, parts: Option<u32>) -> ObjectInfo {
         let mut object = info(known, parts);
-        if !tells_checksums(&self.shared.backend, wants, known.attributes.encryption.as_deref()) {
+        if !tells_checksums(&*self.shared.backend, wants, known.attributes.encryption.as_deref()) {
             object.checksums.clear();
         }
         object
@@ -209,7 +209,7 @@ impl<B: Backend> Context<B> {
         let wants = &encryption::knowing(wants, with.customer_key.as_ref());
         let key = object_key(key)?;
         let asked = asked(read, versions, with.customer_key.take())?;
-        let (wanted, reading) = match asked.get(&self.shared.backend, wants, &key).await? {
+        let (wanted, reading) = match asked.get(&*self.shared.backend, wants, &key).await? {
             Opened::NotModified(known) => {
                 return Ok((Answer::NotModified { object: self.unread(wants, &known, None) }, None));
             }
@@ -254,11 +254,11 @@ impl<B: Backend> Context<B> {
         let mut headers = kept(headers)?;
         let precondition = precondition(precondition_given);
         let wants = &wants.knowing(facts::of_precondition(&precondition));
-        retention::admit(&self.shared.backend, wants, &headers).await?;
-        let encrypting = Encrypting::new(&self.shared.backend, wants, asked_encryption).await?;
+        retention::admit(&*self.shared.backend, wants, &headers).await?;
+        let encrypting = Encrypting::new(&*self.shared.backend, wants, asked_encryption).await?;
         encrypting.mark(&mut headers);
         let key = object_key(key)?;
-        let wants = &reading::conditional(&self.shared.backend, wants, &key, &precondition).await?;
+        let wants = &reading::conditional(&*self.shared.backend, wants, &key, &precondition).await?;
         let to = Destination::Object { key, headers, precondition };
         if let Versions::Id(_) = versions {
             let text = "A PUT makes a version of its own: it cannot name one.";
@@ -288,7 +288,7 @@ impl<B: Backend> Context<B> {
     ) -> Result<Stored, Refusal> {
         let expected = Expected::of(&content, kind)?;
         let mut body = Body::open(self, content, expected, asked)?;
-        let stored = encrypting.store(&self.shared.backend, wants, to, &mut body).await;
+        let stored = encrypting.store(&*self.shared.backend, wants, to, &mut body).await;
         if stored.is_err() {
             body.settle().await;
         }
@@ -310,7 +310,7 @@ impl<B: Backend> Context<B> {
         let wants = &wants.knowing(facts::of_precondition(&conditions.object));
         let version = version_of(versions)?;
         let deletion = Deletion { version, conditions, ..Deletion::of(object_key(key)?) };
-        let Deleted { version_id, is_marker } = delete::one(&self.shared.backend, wants, &deletion).await?;
+        let Deleted { version_id, is_marker } = delete::one(&*self.shared.backend, wants, &deletion).await?;
         Ok(match versions {
             Versions::None => Answer::Deleted,
             _ => Answer::VersionDeleted { version: version_id.map(|id| id.to_string()), is_marker },
@@ -323,8 +323,8 @@ fn part_count(wanted: Wanted, parts: Option<u32>) -> Option<u32> {
 }
 
 /// The bytes of a GET on their way into the client's memory: copied once into memory of the door, hashed there, and written.
-struct Writer<'a, B> {
-    context: &'a Context<B>,
+struct Writer<'a> {
+    context: &'a Context,
     into: Option<Remote>,
     bytes: u64,
     /// Bytes that are in chunks, the current one included.
@@ -342,8 +342,8 @@ struct Chunk {
     offset: u64,
 }
 
-impl<'a, B: Backend> Writer<'a, B> {
-    fn new(context: &'a Context<B>, into: Option<Remote>, bytes: u64) -> Self {
+impl<'a> Writer<'a> {
+    fn new(context: &'a Context, into: Option<Remote>, bytes: u64) -> Self {
         let hasher = blake3::Hasher::new();
         Self { context, into, bytes, taken: 0, chunk: None, posted: VecDeque::new(), hasher }
     }

@@ -1,13 +1,14 @@
 //! The listening end: lets so many in, gives each its memory, and sees the sessions to their end.
 
-use super::context::Shared;
-use super::login::{LoginError, Logins};
-use super::memory::{ClientMemory, Memory, share_of};
-use super::session::{Session, told_to_stop};
-use super::users::{Users, follow};
-use super::{DOOR_BYTES_MIN, RdmaConfig};
-use crate::ops::Backend;
-use crate::ops::key_uses::KeyUses;
+use futures::future::BoxFuture;
+use crate::context::Shared;
+use crate::login::{LoginError, Logins};
+use crate::memory::{ClientMemory, Memory, share_of};
+use crate::session::{Session, told_to_stop};
+use crate::users::{Users, follow};
+use crate::{DOOR_BYTES_MIN, RdmaConfig};
+use tenfour_ops::Backend;
+use tenfour_ops::key_uses::KeyUses;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,9 +44,9 @@ impl DoorError {
 }
 
 /// Serves S3 over RDMA.
-pub struct RdmaServer<B> {
-    shared: Arc<Shared<B>>,
-    logins: Arc<Logins<B>>,
+pub struct RdmaServer {
+    shared: Arc<Shared>,
+    logins: Arc<Logins>,
     memory: Arc<Memory>,
     listeners: Vec<Listener>,
     config: RdmaConfig,
@@ -72,9 +73,9 @@ impl DoorStatus {
     }
 }
 
-impl<B: Backend> RdmaServer<B> {
+impl RdmaServer {
     /// Listens; nobody is served before [`RdmaServer::run`].
-    pub async fn bind(backend: B, config: RdmaConfig) -> Result<Self, DoorError> {
+    pub async fn bind(backend: Arc<dyn Backend>, config: RdmaConfig) -> Result<Self, DoorError> {
         if config.memory_bytes < DOOR_BYTES_MIN {
             return Err(DoorError::Config("its memory is too small: 16 MiB or more"));
         }
@@ -114,7 +115,17 @@ impl<B: Backend> RdmaServer<B> {
     }
 
     /// Serves until `shutdown` resolves, and then lets the requests that run finish.
-    pub async fn run(self, shutdown: impl Future<Output = ()> + Send) {
+    pub fn run(self, shutdown: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
+        self.run_boxed(Box::pin(shutdown))
+    }
+
+    /// Boxed and not generic, so that the server is compiled in this crate and not in its callers.
+    #[inline(never)]
+    fn run_boxed(self, shutdown: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        Box::pin(self.run_until(shutdown))
+    }
+
+    async fn run_until(self, mut shutdown: BoxFuture<'static, ()>) {
         let Self { shared, logins, memory, listeners, config, connections } = self;
         let (stop, stopped) = watch::channel(false);
         let (newest, config_now) = watch::channel(shared.backend.config());
@@ -126,7 +137,6 @@ impl<B: Backend> RdmaServer<B> {
         }
         let unauthenticated = UnauthenticatedPeers::new(config.strangers_max);
         let mut sessions = JoinSet::new();
-        let mut shutdown = std::pin::pin!(shutdown);
         loop {
             let incoming = tokio::select! {
                 () = &mut shutdown => break,
@@ -161,9 +171,9 @@ async fn accept(mut listener: Listener, deliver: mpsc::Sender<Incoming>) {
 }
 
 /// A client on its way in.
-struct Entering<B> {
-    shared: Arc<Shared<B>>,
-    logins: Arc<Logins<B>>,
+struct Entering {
+    shared: Arc<Shared>,
+    logins: Arc<Logins>,
     encryption: WireEncryption,
     client_memory: ClientMemory,
     place: OwnedSemaphorePermit,
@@ -171,7 +181,7 @@ struct Entering<B> {
     peer: UnauthenticatedPeer,
 }
 
-impl<B: Backend> Entering<B> {
+impl Entering {
     async fn run(
         self,
         incoming: Incoming,
@@ -212,7 +222,7 @@ impl<B: Backend> Entering<B> {
         connection: &Connection,
         greetings: (&Greeting, &Greeting),
         is_authenticated: &AtomicBool,
-    ) -> Option<Session<B>> {
+    ) -> Option<Session> {
         let (requester, keys) = match self.logins.admit(connection, greetings).await {
             Ok(admitted) => admitted,
             Err(LoginError::Refused) => {

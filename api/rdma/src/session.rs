@@ -4,14 +4,13 @@
 //! that is not the next one of this session, or says what the protocol does not, ends it without a word: whoever sent it is not the
 //! client that logged in, or not one that can be spoken with.
 
-use super::channel::Outgoing;
-use super::context::{Arrived, Asked, Context, Last, Shared};
-use super::following::{Following, Follows};
-use super::login::{Client, expired};
-use super::memory::{ClientMemory, Lender};
-use super::slots::Slots;
-use crate::ops::Backend;
-use crate::ops::refusal::{Refusal, Retry, slow_down};
+use crate::channel::Outgoing;
+use crate::context::{Arrived, Asked, Context, Last, Shared};
+use crate::following::{Following, Follows};
+use crate::login::{Client, expired};
+use crate::memory::{ClientMemory, Lender};
+use crate::slots::Slots;
+use tenfour_ops::refusal::{Refusal, Retry, slow_down};
 use parking_lot::Mutex;
 use std::collections::hash_map::Entry;
 use std::net::{IpAddr, Ipv4Addr, TcpStream};
@@ -52,8 +51,8 @@ enum End {
 }
 
 /// A client that has logged in.
-pub(super) struct Session<B> {
-    context: Arc<Context<B>>,
+pub(super) struct Session {
+    context: Arc<Context>,
     client: Client,
     opener: Opener,
     tasks: JoinSet<()>,
@@ -76,10 +75,10 @@ fn condition_keys(connection: &Connection) -> Vec<(String, String)> {
     ]
 }
 
-impl<B: Backend> Session<B> {
+impl Session {
     /// Welcomes a client; `None` when it is gone already, or its user has too many connections.
     pub(super) async fn begin(
-        shared: Arc<Shared<B>>,
+        shared: Arc<Shared>,
         connection: Connection,
         client: Client,
         keys: SessionKeys,
@@ -285,7 +284,7 @@ impl<B: Backend> Session<B> {
     }
 }
 
-impl<B: Backend> Context<B> {
+impl Context {
     async fn answer(&self, request: Request, asked: &mut Asked) -> (Result<Answer, Refusal>, Last) {
         let Request { bucket, key, expected_owner, operation } = request;
         if let Some(name) = native::buckets::named(&bucket) {

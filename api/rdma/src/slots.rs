@@ -2,7 +2,7 @@
 //!
 //! A slot goes round: granted → written by the client → sealed → read by the request → granted again, under a new key, with the answer.
 
-use super::memory::Lender;
+use crate::memory::Lender;
 use parking_lot::Mutex;
 use std::time::Duration;
 use tenfour_rdma::{Buffer, Connection, Grant, Open, Sealed};

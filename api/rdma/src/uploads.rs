@@ -1,16 +1,16 @@
 //! Multipart uploads.
 
-use super::context::{Asked, Context};
-use super::encryption;
-use super::following::Following;
-use super::objects::{asking, kept, object_key, precondition};
-use crate::ops::checksum::combines;
-use crate::ops::encryption::Encrypting;
-use crate::ops::refusal::{Refusal, slow_down};
-use crate::ops::requester::Wants;
-use crate::ops::upload::{self, Completion, Named};
-use crate::ops::{Backend, OpError, facts, retention};
-use crate::transfer::{Destination, SourceError, Summary};
+use crate::context::{Asked, Context};
+use crate::encryption;
+use crate::following::Following;
+use crate::objects::{asking, kept, object_key, precondition};
+use tenfour_ops::checksum::combines;
+use tenfour_ops::encryption::Encrypting;
+use tenfour_ops::refusal::{Refusal, slow_down};
+use tenfour_ops::requester::Wants;
+use tenfour_ops::upload::{self, Completion, Named};
+use tenfour_ops::{OpError, facts, retention};
+use tenfour_ops::transfer::{Destination, SourceError, Summary};
 use tenfour_types::limits::PARTS_MAX;
 use tenfour_types::native::{self, Answer, Content, NamedPart, PARTS_PER_MESSAGE_MAX, Versions};
 use tenfour_types::{Checksum, ChecksumKind, Headers, Scaled, UploadId};
@@ -33,7 +33,7 @@ fn upload_id(text: &str) -> Result<UploadId, Refusal> {
     text.parse().map_err(|_| OpError::NoSuchUpload.into())
 }
 
-impl<B: Backend> Context<B> {
+impl Context {
     pub(super) async fn create_upload(
         &self,
         wants: &Wants,
@@ -58,9 +58,9 @@ impl<B: Backend> Context<B> {
         let asked = encryption::of_new(&mut headers, with.customer_key.take())?;
         let headers = kept(headers)?;
         let key = object_key(key)?;
-        retention::admit(&self.shared.backend, wants, &headers).await?;
-        let encrypting = Encrypting::new(&self.shared.backend, wants, asked).await?;
-        let id = upload::create(&self.shared.backend, wants, &key, headers, &encrypting, checksum).await?;
+        retention::admit(&*self.shared.backend, wants, &headers).await?;
+        let encrypting = Encrypting::new(&*self.shared.backend, wants, asked).await?;
+        let id = upload::create(&*self.shared.backend, wants, &key, headers, &encrypting, checksum).await?;
         Ok(Answer::UploadCreated { upload: id.to_string() })
     }
 
@@ -74,17 +74,17 @@ impl<B: Backend> Context<B> {
     ) -> Result<Answer, Refusal> {
         let wants = asking(wants, "UploadPart", Some(key), Versions::None, &Headers::default());
         let wants = encryption::knowing(wants, asked.customer_key.as_ref());
-        let wants = &upload::knowing(&self.shared.backend, wants, key, upload).await;
+        let wants = &upload::knowing(&*self.shared.backend, wants, key, upload).await;
         let (key, upload) = (object_key(key)?, upload_id(upload)?);
         if !(1..=PARTS_MAX).contains(&number) {
             let text = "Part number must be an integer between 1 and 10000, inclusive";
             return Err(Refusal::new("InvalidArgument", text));
         }
-        let view = upload::parts(&self.shared.backend, wants, &key, upload, 0, 1).await?.upload;
+        let view = upload::parts(&*self.shared.backend, wants, &key, upload, 0, 1).await?.upload;
         let chosen = content.checksum.as_ref().map(|given| given.kind).or(content.keep);
         let kind = upload::kept_kind(&view, chosen)?;
         let encrypting =
-            Encrypting::part(&self.shared.backend, wants, &view.headers, asked.customer_key.take()).await?;
+            Encrypting::part(&*self.shared.backend, wants, &view.headers, asked.customer_key.take()).await?;
         let to = Destination::Part { key, upload, number };
         let stored = self.store(wants, (to, &encrypting), content, kind, asked).await?;
         let Summary { etag, checksums } = stored.summary;
@@ -102,7 +102,7 @@ impl<B: Backend> Context<B> {
     ) -> Result<Answer, Refusal> {
         let precondition = precondition(whole.precondition);
         let wants = asking(wants, "CompleteMultipartUpload", Some(key), Versions::None, &Headers::default());
-        let wants = upload::knowing(&self.shared.backend, wants, key, upload).await;
+        let wants = upload::knowing(&*self.shared.backend, wants, key, upload).await;
         let wants = &wants.knowing(facts::of_precondition(&precondition));
         let (key, upload) = (object_key(key)?, upload_id(upload)?);
         if whole.count == 0 || whole.count > PARTS_MAX || parts.len() > whole.count as usize {
@@ -117,7 +117,7 @@ impl<B: Backend> Context<B> {
             full_object: whole.full_object,
             size: whole.size,
         };
-        let done = upload::complete(&self.shared.backend, wants, &key, upload, &completion).await?;
+        let done = upload::complete(&*self.shared.backend, wants, &key, upload, &completion).await?;
         let upload::Completed { etag, checksum, version_id, .. } = done;
         Ok(match versions {
             Versions::None => Answer::Completed { etag, checksum },
@@ -164,8 +164,8 @@ impl<B: Backend> Context<B> {
         upload: &str,
     ) -> Result<Answer, Refusal> {
         let wants = asking(wants, "AbortMultipartUpload", Some(key), Versions::None, &Headers::default());
-        let wants = &upload::knowing(&self.shared.backend, wants, key, upload).await;
-        upload::abort(&self.shared.backend, wants, &object_key(key)?, upload_id(upload)?).await?;
+        let wants = &upload::knowing(&*self.shared.backend, wants, key, upload).await;
+        upload::abort(&*self.shared.backend, wants, &object_key(key)?, upload_id(upload)?).await?;
         Ok(Answer::Aborted)
     }
 }

@@ -1,6 +1,6 @@
 //! Who is connected, how much each user may have, and the watch that ends the sessions of those who may nothing any more.
 
-use crate::ops::Backend;
+use tenfour_ops::Backend;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -81,7 +81,7 @@ impl Users {
 
 /// Tells sessions of every newer version of buckets and users. The gateway's cache follows the metadata service by itself, as a rule
 /// within milliseconds; while somebody is connected it is asked for again as well, since a replica that is cut off tells nothing.
-pub(super) async fn follow<B: Backend>(backend: B, newest: watch::Sender<Arc<Config>>) {
+pub(super) async fn follow(backend: Arc<dyn Backend>, newest: watch::Sender<Arc<Config>>) {
     let mut asked = Instant::now();
     while !newest.is_closed() {
         sleep(LOOK_EVERY).await;

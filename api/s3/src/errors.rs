@@ -1,6 +1,6 @@
-//! The errors of the operations ([`crate::ops::refusal`]) and of HTTP itself as the S3 library wants them.
+//! The errors of the operations ([`tenfour_ops::refusal`]) and of HTTP itself as the S3 library wants them.
 
-pub use crate::ops::refusal::Refusal;
+pub use tenfour_ops::refusal::Refusal;
 use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue};
 use s3s::{S3Error, S3ErrorCode};
@@ -56,9 +56,9 @@ pub const REGION: &str = "x-amz-bucket-region";
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keys::KeyError;
-    use crate::ops::OpError;
-    use crate::transfer::{AccessError, ReadError, SourceError, WriteError};
+    use tenfour_kms::KeyError;
+    use tenfour_ops::OpError;
+    use tenfour_ops::transfer::{AccessError, ReadError, SourceError, WriteError};
     use tenfour_metadata::api::ClusterRefusal;
 
     fn status(error: impl Into<Refusal>) -> (String, u16) {

@@ -3,21 +3,21 @@
 //! Each function takes any bytes, panics where a promise is broken, and returns whether they were what it reads. What the S3 library
 //! parses by itself (policies, signatures) is not tried here.
 
-use super::body::chunk_signer::ChunkSigner;
-use super::body::chunked::{Decoder, FramingError, Step};
-use super::body::expected::{self, Expected, verify_trailer};
-use super::body::form_file::FileScanner;
-use super::query::{Query, percent_decode, percent_encode};
-use super::request::form::Form;
-use super::request::guard::{Admitted, admit};
-use super::request::normalize::xml::plain;
-use super::request::signature::{Rules, SigV2, SignatureKind};
-use super::request::{headers, normalize};
-use super::response::xml::references;
-use super::service::translate;
-use crate::ops::checksum::KINDS;
-use crate::ops::conditions::parse_etag;
-use crate::ops::listing::{read_token, token};
+use crate::body::chunk_signer::ChunkSigner;
+use crate::body::chunked::{Decoder, FramingError, Step};
+use crate::body::expected::{self, Expected, verify_trailer};
+use crate::body::form_file::FileScanner;
+use crate::query::{Query, percent_decode, percent_encode};
+use crate::request::form::Form;
+use crate::request::guard::{Admitted, admit};
+use crate::request::normalize::xml::plain;
+use crate::request::signature::{Rules, SigV2, SignatureKind};
+use crate::request::{headers, normalize};
+use crate::response::xml::references;
+use crate::service::translate;
+use tenfour_ops::checksum::KINDS;
+use tenfour_ops::conditions::parse_etag;
+use tenfour_ops::listing::{read_token, token};
 use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use hyper::http::request::Parts;

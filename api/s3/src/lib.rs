@@ -1,24 +1,22 @@
 //! S3 over HTTP: the server, our guards, the S3 library behind them, and the mapping of its types to ours and back.
 //!
-//! The library's types stay in this folder. A request passes: [`server`] (socket, limits) → [`request`] (what the library would let through is refused,
-//! what it reads otherwise than S3 is written as it wants it) → the library (signature, routing) → [`service`] (the operations) → [`crate::ops`] and
+//! The library's types stay in this crate and `tenfour-admin`. A request passes: `server` (socket, limits) → [`request`] (what the library would let through is refused,
+//! what it reads otherwise than S3 is written as it wants it) → the library (signature, routing) → `service` (the operations) → [`tenfour_ops`] and
 //! the pipelines. The bytes of objects go round the library: [`body`] reads them off the socket straight into the pipeline's buffers.
 
-mod api;
-mod body;
-pub mod console;
+pub mod body;
 mod cors;
 mod encoded_words;
-mod errors;
+pub mod errors;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
-mod query;
-mod request;
-mod response;
+pub mod query;
+pub mod request;
+pub mod response;
+pub mod routes;
 mod server;
 mod service;
 
-pub use api::sts::oidc::IdentityProviderConfig;
 pub use request::host::{DomainError, domain};
 pub use request::signature::SigV2;
 pub use server::connection::Server;
@@ -27,12 +25,11 @@ pub use server::proxies::{Proxies, ProxiesError};
 pub use server::readiness::{HEALTH_PATH, READY_PATH};
 pub use server::tls::{TlsError, TlsFiles};
 
-use crate::audit::AuditLog;
-use crate::audit::buckets::DELIVER_EVERY;
-use crate::counters::Requests;
-use crate::rdma::token::TokenConfig;
-use crate::trace::Tracer;
-use console::ConsoleConfig;
+use tenfour_ops::audit::AuditLog;
+use tenfour_ops::audit::buckets::DELIVER_EVERY;
+use tenfour_ops::counters::{Counters, Requests};
+use tenfour_api_rdma::token::TokenConfig;
+use tenfour_ops::trace::Tracer;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,22 +57,25 @@ pub struct HttpConfig {
     pub tls: Option<TlsFiles>,
     /// Load balancers that say who their clients are; none by default.
     pub proxies: Proxies,
-    /// The names of identity providers' hosts may stand for addresses that only this machine reaches; not by default.
-    pub local_identity_providers: bool,
-    /// Connection settings of identity providers with a private CA or a token; none by default.
-    pub identity_providers: Vec<IdentityProviderConfig>,
     /// Bodies that go by RDMA; none by default.
     pub tokens: TokenConfig,
     /// Where requests are logged; nowhere by default.
     pub audit: AuditLog,
-    /// What is served beside S3 where this is the console's own listener; nothing by default.
-    pub console: Option<ConsoleConfig>,
     /// Where requests are counted; for themselves by default.
     pub requests: Arc<Requests>,
     /// What traces some of them; nothing by default.
     pub tracer: Tracer,
     /// What is gathered of the logs of buckets is stored so often; every 5 minutes by default.
     pub bucket_logs_every: Duration,
+}
+
+impl HttpConfig {
+    /// Counts requests and RDMA token transfers in a gateway's counters.
+    pub fn with_counters(mut self, counters: &Counters) -> Self {
+        self.requests = counters.requests.clone();
+        self.tokens.counters = counters.tokens.clone();
+        self
+    }
 }
 
 impl Default for HttpConfig {
@@ -89,11 +89,8 @@ impl Default for HttpConfig {
             stop_within: Duration::from_secs(20),
             tls: None,
             proxies: Proxies::default(),
-            local_identity_providers: false,
-            identity_providers: Vec::new(),
             tokens: TokenConfig::default(),
             audit: AuditLog::default(),
-            console: None,
             requests: Arc::default(),
             tracer: Tracer::default(),
             bucket_logs_every: DELIVER_EVERY,

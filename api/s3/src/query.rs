@@ -1,6 +1,6 @@
 //! Query strings.
 
-pub use crate::percent::{percent_decode, percent_encode};
+pub use tenfour_outbound::percent::{percent_decode, percent_encode};
 
 /// The names and values of a query, decoded.
 #[derive(Default)]

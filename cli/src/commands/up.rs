@@ -15,7 +15,7 @@ use anyhow::Result;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use tenfour_gateway::http::{self, TlsFiles};
+use tenfour_s3::TlsFiles;
 use tenfour_types::Level;
 
 /// Options of `tenfour up`.
@@ -158,8 +158,8 @@ impl UpArguments {
 }
 
 /// The domain, checked; empty for none.
-fn domain_or_none(text: &str) -> Result<String, http::DomainError> {
-    if text.trim().is_empty() { Ok(String::new()) } else { http::domain(text) }
+fn domain_or_none(text: &str) -> Result<String, tenfour_s3::DomainError> {
+    if text.trim().is_empty() { Ok(String::new()) } else { tenfour_s3::domain(text) }
 }
 
 /// Starts the cluster and keeps it up.

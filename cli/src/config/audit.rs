@@ -5,8 +5,8 @@ use crate::units::ByteSize;
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
-use tenfour_gateway::audit::{AuditConfig, AuditTarget, FileTarget, OnFailure};
-use tenfour_gateway::events::Token;
+use tenfour_ops::audit::{AuditConfig, AuditTarget, FileTarget, OnFailure};
+use tenfour_outbound::events::Token;
 
 /// The audit log: a file, a syslog server, or a webhook.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -65,7 +65,7 @@ pub(crate) fn down_after() -> u64 {
     tenfour_types::limits::NODE_DOWN_AFTER_MS
 }
 pub(crate) fn connections() -> usize {
-    tenfour_gateway::http::CONNECTIONS_DEFAULT
+    tenfour_s3::CONNECTIONS_DEFAULT
 }
 pub(crate) fn region() -> String {
     "us-east-1".to_owned()
@@ -77,7 +77,7 @@ pub(crate) fn pool() -> ByteSize {
     ByteSize(tenfour_gateway::POOL_BYTES_DEFAULT as u64)
 }
 pub(crate) fn rdma_memory() -> ByteSize {
-    ByteSize(tenfour_gateway::rdma::DOOR_BYTES_DEFAULT as u64)
+    ByteSize(tenfour_api_rdma::DOOR_BYTES_DEFAULT as u64)
 }
 pub(crate) fn cache() -> ByteSize {
     ByteSize(tenfour_gateway::CACHE_BYTES_DEFAULT as u64)
@@ -107,5 +107,5 @@ pub(crate) fn kms_cache() -> Period {
     Period(Duration::from_mins(5))
 }
 pub(crate) fn bucket_logs_every() -> Period {
-    Period(tenfour_gateway::audit::buckets::DELIVER_EVERY)
+    Period(tenfour_ops::audit::buckets::DELIVER_EVERY)
 }

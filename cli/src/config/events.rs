@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
-use tenfour_gateway::events::{EventTarget, Token};
+use tenfour_outbound::events::{EventTarget, Token};
 
 /// A file with nothing but targets, for `tenfour up`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 use anyhow::{Result, anyhow, ensure};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
-use tenfour_gateway::http::IdentityProviderConfig;
+use tenfour_admin::IdentityProviderConfig;
 
 /// How the gateway reaches one OpenID Connect provider.
 #[derive(Clone, Debug, Serialize, Deserialize)]

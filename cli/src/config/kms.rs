@@ -5,7 +5,7 @@ use crate::units::Period;
 use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
-use tenfour_gateway::keys::service::{EngineConfig, ServiceConfig, Services};
+use tenfour_kms::service::{EngineConfig, ServiceConfig, Services};
 
 /// A file with nothing but key services, for `tenfour up`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

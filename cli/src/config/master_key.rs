@@ -9,8 +9,8 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use tenfour_gateway::keys::KeysConfig;
-use tenfour_gateway::keys::master::MasterKeys;
+use tenfour_kms::KeysConfig;
+use tenfour_kms::master::MasterKeys;
 use zeroize::Zeroizing;
 
 /// The name of the credential, for `LoadCredential=` and `LoadCredentialEncrypted=`.

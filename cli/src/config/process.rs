@@ -9,7 +9,7 @@ use crate::units::{ByteSize, Period};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use tenfour_gateway::http::TlsFiles;
+use tenfour_s3::TlsFiles;
 use tenfour_types::{HostPort, WireEncryption};
 
 /// `tenfour node --config FILE`.

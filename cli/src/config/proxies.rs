@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
-use tenfour_gateway::http::Proxies;
+use tenfour_s3::Proxies;
 
 /// The load balancers in front of a gateway.
 #[derive(Clone, Debug, Serialize, Deserialize)]

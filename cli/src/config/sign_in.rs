@@ -3,8 +3,8 @@
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
-use tenfour_gateway::events::Token;
-use tenfour_gateway::http::console::{Client, SignInConfig};
+use tenfour_outbound::events::Token;
+use tenfour_admin::console::{Client, SignInConfig};
 
 /// One provider. IAM has to know it as well, and the role has to trust it.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -1,7 +1,7 @@
 //! Where traces of requests go: the section `[tracing]` of a gateway's file.
 
 use serde::{Deserialize, Serialize};
-use tenfour_gateway::trace::TracingConfig;
+use tenfour_ops::trace::TracingConfig;
 
 /// A collector of OpenTelemetry.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -5,7 +5,7 @@ use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use std::collections::BTreeMap;
 use std::fmt;
-use tenfour_gateway::counters::{BucketFigures, RequestFigures};
+use tenfour_ops::counters::{BucketFigures, RequestFigures};
 use tenfour_metadata::api::cluster::ClusterStatus;
 use tenfour_types::figures::{BOUNDS_MICROS, DiskFigures, ReplicaFigures, Times};
 
@@ -156,7 +156,7 @@ impl Page {
 mod tests {
     use super::*;
     use std::time::Duration;
-    use tenfour_gateway::counters::{Carrier, Ended, Operation, Requests, SlowRequest};
+    use tenfour_ops::counters::{Carrier, Ended, Operation, Requests, SlowRequest};
     use tenfour_types::figures::Histogram;
     use tenfour_types::{MetaGroupId, NodeId, TargetId};
 

@@ -239,7 +239,7 @@ impl Page {
                 values
                     .map(move |(gateway, counters)| (vec![("gateway", gateway.clone())], of(counters) * unit))
             };
-            let help = "See `Counters` in gateway/src/counters.rs";
+            let help = "See `Counters` in api/ops/src/counters.rs";
             match name.strip_suffix("_nanos") {
                 Some(stage) => self.totals(&format!("gateway_{stage}_seconds"), help, values(1e-9)),
                 // These can fall.

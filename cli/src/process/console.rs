@@ -6,10 +6,11 @@ use anyhow::{Context, Result};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tenfour_gateway::Gateway;
-use tenfour_gateway::doors::open_http;
-use tenfour_gateway::http::HttpConfig;
-use tenfour_gateway::http::console::ConsoleConfig;
-use tenfour_gateway::rdma::token::TokenConfig;
+use std::sync::Arc;
+use tenfour_admin::AdminConfig;
+use tenfour_s3::{HttpConfig, Server};
+use tenfour_admin::console::ConsoleConfig;
+use tenfour_api_rdma::token::TokenConfig;
 use tenfour_types::Scaled;
 use tokio::time::sleep;
 
@@ -19,30 +20,32 @@ const CONNECTIONS_MAX: usize = 256;
 const TRIED_EVERY: Duration = Duration::from_secs(5);
 
 /// How the console is served, where it is wanted: as S3 is at `s3`, but for its port. Hosts name no buckets there.
-pub fn config(file: &GatewayFile, s3: &HttpConfig, port: u16) -> Result<Option<HttpConfig>> {
+pub fn config(file: &GatewayFile, s3: &HttpConfig, admin: &AdminConfig, port: u16) -> Result<Option<(HttpConfig, AdminConfig)>> {
     let Some(listen) = &file.console else { return Ok(None) };
     let sign_in = file.sign_in.iter().map(SignInSection::config).collect::<Result<_>>()?;
-    Ok(Some(HttpConfig {
+    let http = HttpConfig {
         listen: to_listen(listen).context("console")?,
         domain: None,
         connections_max: CONNECTIONS_MAX,
         tokens: TokenConfig::default(),
-        console: Some(ConsoleConfig { s3_port: port, sign_in }),
         ..s3.clone()
-    }))
+    };
+    let console = Some(ConsoleConfig { s3_port: port, sign_in });
+    Ok(Some((http, AdminConfig { console, ..admin.clone() })))
 }
 
 /// Serves it until `shutdown` resolves. S3 does not stand or fall with it: while its port is in use, it waits.
 pub async fn serve(
     gateway: &Gateway,
-    config: Option<HttpConfig>,
+    config: Option<(HttpConfig, AdminConfig)>,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) {
-    let Some(config) = config else { return };
+    let Some((config, admin)) = config else { return };
+    let config = config.with_counters(gateway.counters());
     let mut shutdown = Box::pin(shutdown);
     let mut is_told = false;
     let door = loop {
-        match open_http(gateway.clone(), config.clone()).await {
+        match Server::bind(Arc::new(gateway.clone()), config.clone(), &admin).await {
             Ok(door) => break door,
             Err(error) if !is_told => {
                 tracing::error!("the console is not served: {error}; it is tried again every few seconds");
@@ -55,8 +58,8 @@ pub async fn serve(
             () = sleep(TRIED_EVERY.scaled()) => {}
         }
     };
-    tracing::info!("the console is at {}", url(door.at, config.tls.is_some()));
-    door.serve(shutdown).await;
+    tracing::info!("the console is at {}", url(door.local_addr(), config.tls.is_some()));
+    door.run(shutdown).await;
 }
 
 /// What a browser is told.

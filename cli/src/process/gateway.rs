@@ -3,6 +3,7 @@
 //! The port comes first, the lease last: a gateway that cannot start has disturbed nobody, not even another one of its name. And the lease is
 //! given back however the process ends in order, also when it was asked to while it started.
 
+use std::sync::Arc;
 use super::codec::{self, Encoder};
 use super::console;
 use super::showing::Showing;
@@ -17,16 +18,16 @@ use crate::units::Period;
 use anyhow::{Context, Result, bail};
 use std::net::SocketAddr;
 use std::time::Duration;
-use tenfour_gateway::audit::AuditLog;
-use tenfour_gateway::doors::{OpenDoor, RdmaDoor, open_http_at, open_rdma};
-use tenfour_gateway::events::EventsConfig;
-use tenfour_gateway::http::{Entrance, HttpConfig, SigV2};
-use tenfour_gateway::keys::KeysConfig;
-use tenfour_gateway::ops::encryption::EncryptionRules;
-use tenfour_gateway::ops::requester::directory;
-use tenfour_gateway::rdma::token::TokenConfig;
-use tenfour_gateway::rdma::{DOOR_BYTES_MIN, RdmaConfig};
-use tenfour_gateway::trace::Tracer;
+use tenfour_ops::audit::AuditLog;
+use tenfour_admin::AdminConfig;
+use tenfour_outbound::events::EventsConfig;
+use tenfour_s3::{Entrance, HttpConfig, Server, SigV2};
+use tenfour_kms::KeysConfig;
+use tenfour_ops::encryption::EncryptionRules;
+use tenfour_ops::requester::directory;
+use tenfour_api_rdma::token::TokenConfig;
+use tenfour_api_rdma::{DOOR_BYTES_MIN, RdmaConfig, RdmaServer};
+use tenfour_ops::trace::Tracer;
 use tenfour_gateway::{EtagKind, Gateway, GatewayConfig};
 use tenfour_metadata::ConfigScope;
 use tenfour_rdma::{Endpoint, Fabric, Provider};
@@ -54,11 +55,12 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
     let mut signals = ShutdownSignals::listen(arguments.end_with_stdin)?;
     let mut encoder = codec::open(&file.codec)?;
     let (config, http) = (gateway_config(&file, &encoder)?, http_config(&file)?);
+    let admin = admin_config(&file)?;
     let audit = audit_log(&file)?;
     let tracer = tracer(&file)?;
     let http = HttpConfig { audit: audit.clone(), tracer: tracer.clone(), ..http };
     let entrance = Entrance::open(&http).await?;
-    let console = console::config(&file, &http, entrance.local_addr().port())?;
+    let console = console::config(&file, &http, &admin, entrance.local_addr().port())?;
     let showing = Showing::open(&file, name(&file)).await?;
     let gateway = tokio::select! {
         started = start(&file, config, &mut signals) => started?,
@@ -68,7 +70,7 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
     tokio::spawn(replicas::note(path, file.cluster.id.clone(), gateway.metadata().replicas()));
     encoder.settle(&gateway);
     gateway.keys().warn();
-    let doors = open(&file, entrance, http, &gateway).await;
+    let doors = open(&file, entrance, http, &admin, &gateway).await;
     let served = match doors {
         Ok(doors) => {
             serve(&file, (doors, console), &showing, (&gateway, &audit, &tracer), &encoder, &mut signals)
@@ -119,17 +121,19 @@ async fn start(
 
 /// Where clients are served.
 struct Doors {
-    http: OpenDoor<SocketAddr>,
-    rdma: Option<OpenDoor<RdmaDoor>>,
+    http: Server,
+    rdma: Option<RdmaServer>,
 }
 
-async fn open(file: &GatewayFile, entrance: Entrance, http: HttpConfig, gateway: &Gateway) -> Result<Doors> {
+async fn open(file: &GatewayFile, entrance: Entrance, http: HttpConfig, admin: &AdminConfig, gateway: &Gateway) -> Result<Doors> {
     // Parse all users now, so that the first requests do not wait for it.
     directory(&gateway.metadata().config());
     let audit = http.audit.clone();
-    let http = open_http_at(entrance, gateway.clone(), http)?;
+    let requests = gateway.counters().requests.clone();
+    let backend = Arc::new(gateway.clone());
+    let http = Server::at(entrance, backend.clone(), http.with_counters(gateway.counters()), admin)?;
     let rdma = match rdma_config(file)? {
-        Some(config) => Some(open_rdma(gateway.clone(), RdmaConfig { audit, ..config }).await?),
+        Some(config) => Some(RdmaServer::bind(backend, RdmaConfig { audit, requests, ..config }).await?),
         None => None,
     };
     Ok(Doors { http, rdma })
@@ -138,7 +142,7 @@ async fn open(file: &GatewayFile, entrance: Entrance, http: HttpConfig, gateway:
 /// Serves until the process is asked to end, and what runs then is finished.
 async fn serve(
     file: &GatewayFile,
-    (Doors { http, rdma }, console): (Doors, Option<HttpConfig>),
+    (Doors { http, rdma }, console): (Doors, Option<(HttpConfig, AdminConfig)>),
     showing: &Showing,
     (gateway, audit, tracer): (&Gateway, &AuditLog, &Tracer),
     encoder: &Encoder,
@@ -169,12 +173,12 @@ async fn serve(
     };
     let serving_rdma = async {
         if let Some(rdma) = rdma {
-            rdma.serve(by_rdma).await;
+            rdma.run(by_rdma).await;
         }
     };
     tokio::join!(
         until_shutdown,
-        http.serve(by_http),
+        http.run(by_http),
         serving_rdma,
         console::serve(gateway, console, by_console)
     );
@@ -328,12 +332,18 @@ fn http_config(file: &GatewayFile) -> Result<HttpConfig> {
         },
         connections_max: file.connections_max,
         tls: file.tls.clone(),
-        local_identity_providers: file.local_identity_providers,
-        identity_providers: crate::config::identity_providers(&file.identity_providers)?,
         proxies: file.proxies.as_ref().map(ProxiesSection::proxies).transpose()?.unwrap_or_default(),
         tokens: token_config(file)?,
         bucket_logs_every: bucket_logs_every(file.bucket_logs_every)?,
         ..HttpConfig::default()
+    })
+}
+
+fn admin_config(file: &GatewayFile) -> Result<AdminConfig> {
+    Ok(AdminConfig {
+        local_identity_providers: file.local_identity_providers,
+        identity_providers: crate::config::identity_providers(&file.identity_providers)?,
+        console: None,
     })
 }
 

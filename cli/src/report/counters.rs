@@ -80,7 +80,7 @@ pub struct StageUse {
     pub wall_seconds: f64,
 }
 
-/// The stages of the data path, as `tenfour_gateway::counters` names them.
+/// The stages of the data path, as `tenfour_ops::counters` names them.
 const STAGES: [&str; 7] = ["receive", "encode", "fanout", "pack", "commit", "lookup", "gather"];
 
 /// What each stage has taken between two readings; stages that did nothing are left out.
@@ -128,7 +128,7 @@ mod tests {
     /// The names here are those that the gateway gives.
     #[test]
     fn the_gateway_names_the_same_stages() {
-        let counters = tenfour_gateway::counters::Counters::default();
+        let counters = tenfour_ops::counters::Counters::default();
         assert_eq!(counters.stages().map(|(name, _)| name), STAGES);
     }
 }

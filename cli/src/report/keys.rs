@@ -1,10 +1,10 @@
 //! The keys that objects are encrypted by, and gateways that cannot use them.
 
 use super::counters::Counters;
-use tenfour_gateway::keys::id_of;
-use tenfour_gateway::keys::keyring::{DEFAULT_KEY, KeyState, Keyring, RingKey};
-use tenfour_gateway::keys::master::MasterKeys;
-use tenfour_gateway::ops::encryption::by_default::Rule;
+use tenfour_kms::id_of;
+use tenfour_kms::keyring::{DEFAULT_KEY, KeyState, Keyring, RingKey};
+use tenfour_kms::master::MasterKeys;
+use tenfour_ops::encryption::by_default::Rule;
 use tenfour_metadata::api::{Bucket, Config};
 
 /// The buckets whose objects are encrypted by this key unless a request says otherwise.

@@ -39,7 +39,7 @@ fn class_of(error: &Error) -> &'static str {
     }
 }
 
-/// S3's codes, as `gateway/src/ops/refusal.rs` makes them.
+/// S3's codes, as `api/ops/src/refusal.rs` makes them.
 fn class_of_code(code: &str) -> &'static str {
     match code {
         "NoSuchKey" | "NoSuchVersion" | "NoSuchBucket" | "NoSuchUpload" | "NotFound" => "NotFound",

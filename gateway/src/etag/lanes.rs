@@ -11,7 +11,7 @@
 //!
 //! Invariant: a stream's runs are hashed in the order of their numbers, each once, and a piece is held until its bytes are hashed.
 
-use crate::counters::Counters;
+use tenfour_ops::counters::Counters;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;

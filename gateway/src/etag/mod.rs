@@ -13,10 +13,10 @@
 mod lanes;
 mod plain;
 
-use crate::counters::Counters;
+use tenfour_ops::counters::Counters;
 use crate::memory::buffer_pool::PooledBuffer;
 use crate::stripe::{Addressed, Encoded};
-use crate::transfer::{Digested, Source};
+use tenfour_ops::transfer::{Digested, Source};
 use plain::PlainText;
 use std::sync::Arc;
 use tenfour_erasure::geometry::StripeGeometry;
@@ -60,7 +60,7 @@ pub(crate) struct Wish {
 
 impl Wish {
     /// Of these bytes.
-    pub(crate) fn of(source: &impl Source) -> Self {
+    pub(crate) fn of(source: &dyn Source) -> Self {
         Self {
             md5: source.wants_md5(),
             crc64: source.wants_crc64(),

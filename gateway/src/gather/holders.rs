@@ -4,7 +4,7 @@
 //! asked for again, for a moment, before the read is given up. One that is connected and late is waited for until the read's deadline.
 
 use super::{Gather, GatherError};
-use crate::counters::count;
+use tenfour_ops::counters::count;
 use crate::nodes::Failure;
 use std::time::Duration;
 use tenfour_placement::NodeState;

@@ -4,7 +4,7 @@
 //! Invariant: bytes leave only out of packages that opened.
 
 use crate::memory::buffer_pool::BufferPool;
-use crate::transfer::ReadError;
+use tenfour_ops::transfer::ReadError;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;

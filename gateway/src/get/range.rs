@@ -1,6 +1,6 @@
 //! Which bytes of an object are wanted.
 
-use crate::transfer::{ReadError, Wanted};
+use tenfour_ops::transfer::{ReadError, Wanted};
 use tenfour_metadata::api::ObjectView;
 use tenfour_types::Body;
 

@@ -13,7 +13,7 @@ pub use keeper::BackupKeeper;
 
 use crate::fanout::fan_out;
 use crate::gateway::Gateway;
-use crate::ops::now_ms;
+use tenfour_ops::now_ms;
 use crate::stripe::{Filling, memory_of};
 use series::{Series, lost_targets};
 use std::sync::Arc;

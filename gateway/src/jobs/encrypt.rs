@@ -5,15 +5,15 @@
 //! uncommitted stripes, which are collected; the next run skips what is already encrypted.
 
 use crate::gateway::Gateway;
-use crate::keys::Asked;
-use crate::ops::copy::Relay;
-use crate::ops::encryption::Encrypting;
-use crate::ops::encryption::by_default::Rule;
-use crate::ops::listing::{self, Page};
-use crate::ops::requester::Wants;
-use crate::ops::{Backend as _, OpError, reading};
+use tenfour_kms::Asked;
+use tenfour_ops::copy::Relay;
+use tenfour_ops::encryption::Encrypting;
+use tenfour_ops::encryption::by_default::Rule;
+use tenfour_ops::listing::{self, Page};
+use tenfour_ops::requester::Wants;
+use tenfour_ops::{Backend as _, OpError, reading};
 use crate::put::Durable;
-use crate::transfer::{OpenBucket, ReadError, Wanted};
+use tenfour_ops::transfer::{OpenBucket, ReadError, Wanted};
 use std::time::Duration;
 use tenfour_metadata::api::IndexCommand;
 use tenfour_metadata::api::index::{EncryptedCopy, VersionEntry, VersionListEntry};
@@ -175,7 +175,7 @@ impl Gateway {
             if reading.manifest.version != source {
                 return Err(OpError::PreconditionFailed);
             }
-            let mut relay = Relay::new(reading.body, size, checksums.iter().map(|sum| sum.kind).collect());
+            let mut relay = Relay::new(Box::new(reading.body), size, checksums.iter().map(|sum| sum.kind).collect());
             let outcome = self.write_stripes(group, &mut encrypting.seal(&mut relay)).await;
             let (summary, durable) = outcome.map_err(|error| relay.cause_of(error))?;
             // The plaintext is about to be released, and it is the only other copy.

@@ -9,9 +9,9 @@
 mod removal;
 mod round;
 
-use crate::duties::unreadable;
+use crate::jobs::duties::unreadable;
 use crate::gateway::Gateway;
-use crate::ops::lifecycle::{KnownRules, midnight_before};
+use tenfour_ops::lifecycle::{KnownRules, midnight_before};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use removal::Ruled;
@@ -116,7 +116,7 @@ impl Keeper {
         let Ok(_turn) = self.turns.acquire().await else { return Ok(()) };
         let now_ms = self.time(group).await?;
         // The local clock only prompts an update, which the next poll sees.
-        if now_ms < midnight_before(crate::ops::now_ms(), self.day) {
+        if now_ms < midnight_before(tenfour_ops::now_ms(), self.day) {
             self.gateway.metadata().refresh_time().await;
         }
         if now_ms == 0 {
@@ -142,7 +142,7 @@ impl Keeper {
     /// The first bucket from this one on that has rules.
     fn next_ruled(&self, from: BucketId) -> Option<Ruled> {
         let config = self.gateway.metadata().config();
-        let buckets = config.buckets_with(crate::ops::lifecycle::DOCUMENT);
+        let buckets = config.buckets_with(tenfour_ops::lifecycle::DOCUMENT);
         buckets.range(from..).find_map(|(bucket, ())| {
             let settings = config.settings.get(bucket)?;
             let rules = self.known.of(*bucket, settings)?;

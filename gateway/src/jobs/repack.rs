@@ -7,12 +7,12 @@
 //! While the disks are nearly full nothing is: the old places become free later than the new ones are taken.
 
 use crate::commit::{CommitError, QueryError};
-use crate::counters::count;
-use crate::duties::unreadable;
+use tenfour_ops::counters::count;
+use crate::jobs::duties::unreadable;
 use crate::gateway::Gateway;
-use crate::keys::KeyError;
+use tenfour_kms::KeyError;
 use crate::pack::{Placed, Placing, SMALL_BYTES_MAX, Small, is_full};
-use crate::transfer::{AccessError, Authorise, OpenBucket, ReadError, Sink as _, Wanted, WriteError};
+use tenfour_ops::transfer::{AccessError, Authorise, OpenBucket, ReadError, Sink as _, Wanted, WriteError};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use std::collections::BTreeMap;

@@ -9,7 +9,7 @@ use super::rest::Rest;
 use crate::etag::EtagOf;
 use crate::shared::Shared;
 use crate::stripe::{Filling, StripeError};
-use crate::transfer::{Source, SourceError, WriteError};
+use tenfour_ops::transfer::{Source, SourceError, WriteError};
 use std::sync::atomic::Ordering;
 use tenfour_encryption::{PLAIN_BYTES, SEAL_BYTES, Sealer};
 use tenfour_erasure::geometry::StripeGeometry;
@@ -18,11 +18,11 @@ use tokio::time::Instant;
 
 impl Rest {
     /// [`Rest::fill`], of what is encrypted: the ETag has seen its bytes when this returns.
-    pub(super) async fn fill_encrypted<S: Source>(
+    pub(super) async fn fill_encrypted(
         &mut self,
         shared: &Shared,
         (buffers, geometry): (Vec<Buffer>, StripeGeometry),
-        source: &mut S,
+        source: &mut dyn Source,
         mut sealer: Sealer,
         etag: &mut EtagOf,
     ) -> Result<Filling, WriteError> {

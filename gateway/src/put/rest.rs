@@ -7,7 +7,7 @@
 use super::bug;
 use crate::memory::Memory;
 use crate::stripe::{Filling, StripeError};
-use crate::transfer::{Source, SourceError, WriteError};
+use tenfour_ops::transfer::{Source, SourceError, WriteError};
 use std::pin::pin;
 use std::time::Duration;
 use tenfour_encryption::{plain_bytes, stored_bytes};
@@ -46,7 +46,7 @@ impl Rest {
     }
 
     /// Whether the source ends after `filled` bytes of the current stripe.
-    pub(super) fn is_exhausted(&self, source: &impl Source, filled: usize) -> bool {
+    pub(super) fn is_exhausted(&self, source: &dyn Source, filled: usize) -> bool {
         self.taken + filled as u64 == source.size()
     }
 
@@ -67,12 +67,12 @@ impl Rest {
     }
 
     /// Whether a stripe that is not full ends with what has come: known when its client has sent more, or has taken long enough.
-    pub(super) async fn ends_early<S: Source>(
+    pub(super) async fn ends_early(
         &self,
         memory: &Memory,
         geometry: StripeGeometry,
         begun: Instant,
-        source: &mut S,
+        source: &mut dyn Source,
     ) -> Result<bool, SourceError> {
         let mut ready = pin!(source.ready());
         loop {
@@ -87,12 +87,12 @@ impl Rest {
     }
 
     /// Reads the bytes of a stripe: all, or those that came in time.
-    pub(super) async fn fill<S: Source>(
+    pub(super) async fn fill(
         &mut self,
         memory: &Memory,
         buffers: Vec<Buffer>,
         geometry: StripeGeometry,
-        source: &mut S,
+        source: &mut dyn Source,
     ) -> Result<Filling, WriteError> {
         let mut filling = Filling::new(buffers, geometry).ok_or_else(|| bug(StripeError::Memory))?;
         let (begun, mut filled) = (Instant::now(), 0);

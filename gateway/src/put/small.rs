@@ -6,16 +6,16 @@ use crate::etag::Wish;
 use crate::gateway::Gateway;
 use crate::pack::{Placed, Small};
 use crate::points;
-use crate::trace;
-use crate::transfer::{SourceError, Summary, WriteError};
+use tenfour_ops::trace;
+use tenfour_ops::transfer::{SourceError, Summary, WriteError};
 use tenfour_types::MetaGroupId;
 
 impl Gateway {
     /// [`Gateway::write_stripes`], of an object that [`crate::pack::Packer::room`] has given memory.
-    pub(super) async fn write_small<S: Source>(
+    pub(super) async fn write_small(
         &self,
         group: MetaGroupId,
-        source: &mut S,
+        source: &mut dyn Source,
         mut small: Small,
     ) -> Result<(Summary, Durable), WriteError> {
         let shared = &self.shared;
@@ -44,7 +44,7 @@ impl Gateway {
 }
 
 /// Reads exactly so many bytes.
-async fn fill<S: Source>(small: &mut Small, source: &mut S) -> Result<(), SourceError> {
+async fn fill(small: &mut Small, source: &mut dyn Source) -> Result<(), SourceError> {
     let mut rest = small.bytes.as_mut_slice();
     while !rest.is_empty() {
         let bytes = source.read(rest).await?;

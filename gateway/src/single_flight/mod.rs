@@ -9,7 +9,7 @@ mod rounds;
 
 pub(crate) use reads::SharedRead;
 
-use crate::counters::{Counters, count};
+use tenfour_ops::counters::{Counters, count};
 use crate::gather::GatherError;
 use crate::shared::Shared;
 use reads::Reads;

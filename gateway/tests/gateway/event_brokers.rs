@@ -7,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_gateway::events::{EventTarget, EventTargets, EventsConfig, SendError};
+use tenfour_outbound::events::{EventTarget, EventTargets, EventsConfig, SendError};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};

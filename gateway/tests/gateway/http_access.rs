@@ -2,8 +2,8 @@
 
 use crate::support::harness::Cluster;
 use crate::support::scripts;
-use tenfour_gateway::doors::open_http;
-use tenfour_gateway::http::HttpConfig;
+use crate::support::front::open_http;
+use tenfour_s3::HttpConfig;
 use tenfour_metadata::api::{ClusterCommand, User};
 
 const ROOT: (&str, &str) = ("root", "secret");
@@ -31,9 +31,9 @@ async fn boto3_and_the_aws_cli_find_access_as_s3_has_it() {
         let config = HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..HttpConfig::default() };
         let server = open_http(gateway.clone(), config).await.unwrap();
         at.push((
-            format!("http://{}", server.at),
+            format!("http://{}", server.local_addr()),
             gateway,
-            tokio::spawn(server.serve(std::future::pending())),
+            tokio::spawn(server.run(std::future::pending())),
         ));
     }
     let urls: Vec<&str> = at.iter().map(|(url, ..)| &**url).collect();

@@ -8,8 +8,8 @@ use base64::engine::general_purpose::STANDARD;
 use md5::{Digest as _, Md5};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
-use tenfour_gateway::audit::AuditLog;
-use tenfour_gateway::http::HttpConfig;
+use tenfour_ops::audit::AuditLog;
+use tenfour_s3::HttpConfig;
 
 struct Audited {
     world: World,

@@ -6,8 +6,8 @@ use crate::support::harness::{Cluster, assert_same, pattern, put, round_trip};
 use hyper::StatusCode;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tenfour_gateway::doors::open_http;
-use tenfour_gateway::http::HttpConfig;
+use crate::support::front::open_http;
+use tenfour_s3::HttpConfig;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
@@ -39,9 +39,9 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
     let gateway = cluster.gateway().await;
     let config = HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..HttpConfig::default() };
     let server = open_http(gateway.clone(), config).await.unwrap();
-    let address = server.at;
+    let address = server.local_addr();
     let (stop, stopped) = oneshot::channel::<()>();
-    let running = tokio::spawn(server.serve(async move {
+    let running = tokio::spawn(server.run(async move {
         let _ = stopped.await;
     }));
     ok(Call::new("PUT", "/photos", ROOT), address).await;

@@ -4,12 +4,12 @@ use crate::support::harness::Cluster;
 use crate::support::scripts;
 use tenfour_encryption::DataKey;
 use tenfour_gateway::GatewayConfig;
-use tenfour_gateway::doors::open_http;
-use tenfour_gateway::http::{HttpConfig, SigV2};
-use tenfour_gateway::keys::KeysConfig;
-use tenfour_gateway::keys::master::MasterKeys;
-use tenfour_gateway::ops::encryption::EncryptionRules;
-use tenfour_gateway::ops::now_ms;
+use crate::support::front::open_http;
+use tenfour_s3::{HttpConfig, SigV2};
+use tenfour_kms::KeysConfig;
+use tenfour_kms::master::MasterKeys;
+use tenfour_ops::encryption::EncryptionRules;
+use tenfour_ops::now_ms;
 use tenfour_metadata::api::ClusterCommand;
 
 /// Not us-east-1, so that clients have a region to discover.
@@ -31,8 +31,8 @@ async fn run(script: &str, filters: &[&str]) {
     let listen = "127.0.0.1:0".parse().unwrap();
     let config = HttpConfig { listen, region: REGION.into(), sigv2: SigV2::On, ..HttpConfig::default() };
     let server = open_http(gateway.clone(), config).await.unwrap();
-    let endpoint = format!("http://{}", server.at);
-    let serving = tokio::spawn(server.serve(std::future::pending()));
+    let endpoint = format!("http://{}", server.local_addr());
+    let serving = tokio::spawn(server.run(std::future::pending()));
     for only in filters {
         scripts::run(script, &[&endpoint, "root", "secret", "--region", REGION, "--only", only]).await;
     }

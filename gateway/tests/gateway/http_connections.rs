@@ -1,5 +1,7 @@
 //! Connections to the HTTP front: the port, who gets one when there are no more, and the end of a server.
 
+use std::sync::Arc;
+use tenfour_admin::AdminConfig;
 use crate::support::client::{Call, send};
 use crate::support::model::Model;
 use crate::support::{ALICE, World};
@@ -7,7 +9,7 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::Request;
 use std::time::{Duration, Instant};
-use tenfour_gateway::http::{CONNECTIONS_DEFAULT, HEALTH_PATH, HttpConfig, Server};
+use tenfour_s3::{CONNECTIONS_DEFAULT, HEALTH_PATH, HttpConfig, Server};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -39,7 +41,7 @@ async fn is_served(connection: &mut TcpStream) {
 async fn a_taken_port_is_told_clearly() {
     let world = World::start().await;
     let config = HttpConfig { listen: world.address, ..HttpConfig::default() };
-    let error = Server::bind(Model::default(), config).await.err().unwrap().to_string();
+    let error = Server::bind(Arc::new(Model::default()), config, &AdminConfig::default()).await.err().unwrap().to_string();
     assert!(error.contains("Another process has the port"), "{error}");
     world.stop().await;
 }

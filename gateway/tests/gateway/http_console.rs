@@ -1,5 +1,6 @@
 //! The console's own listener: what its pages may do, what stored files may not, and how people sign in.
 
+use tenfour_admin::AdminConfig;
 use crate::support::client::{Answer, Call, send};
 use crate::support::model::Model;
 use crate::support::{ALICE, World};
@@ -17,10 +18,10 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::Mutex;
-use tenfour_gateway::audit::AuditLog;
-use tenfour_gateway::events::Token;
-use tenfour_gateway::http::HttpConfig;
-use tenfour_gateway::http::console::{Client, ConsoleConfig, SignInConfig};
+use tenfour_ops::audit::AuditLog;
+use tenfour_outbound::events::Token;
+use tenfour_s3::HttpConfig;
+use tenfour_admin::console::{Client, ConsoleConfig, SignInConfig};
 use tokio::net::TcpListener;
 
 const ROOT: (&str, &str) = ("ROOT", "root-secret-key");
@@ -33,7 +34,8 @@ async fn console(sign_in: Vec<SignInConfig>) -> World {
     model.add_user(ROOT.0, ROOT.1, true);
     let console = Some(ConsoleConfig { s3_port: 9000, sign_in });
     let audit = AuditLog::default().remembering();
-    World::over(model, HttpConfig { console, audit, ..HttpConfig::default() }).await
+    let admin = AdminConfig { console, ..AdminConfig::default() };
+ World::with_admin(model, HttpConfig { audit, ..HttpConfig::default() }, &admin).await
 }
 
 /// What a browser gets there.

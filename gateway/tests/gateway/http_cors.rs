@@ -8,7 +8,7 @@ use http_body_util::Full;
 use hyper::{Request, StatusCode};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tenfour_gateway::http::HttpConfig;
+use tenfour_s3::HttpConfig;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn browsers_are_answered_as_by_s3() {

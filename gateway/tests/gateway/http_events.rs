@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tenfour_gateway::events::{EventTarget, EventsConfig, Token};
+use tenfour_outbound::events::{EventTarget, EventsConfig, Token};
 use tenfour_metadata::api::index::Backlog;
 use tenfour_metadata::api::{IndexAnswer, IndexQuery};
 use tokio::net::TcpListener;

@@ -11,7 +11,7 @@ use hyper::{Request, StatusCode};
 use sha2::{Digest as _, Sha256};
 use std::process::{Command, Output};
 use std::time::Duration;
-use tenfour_gateway::http::{HEALTH_PATH, HttpConfig};
+use tenfour_s3::{HEALTH_PATH, HttpConfig};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;

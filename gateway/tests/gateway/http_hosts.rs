@@ -11,8 +11,8 @@ use http_body_util::Full;
 use hyper::{Request, StatusCode};
 use sha1::Sha1;
 use std::sync::atomic::Ordering;
-use tenfour_gateway::http::HttpConfig;
-use tenfour_gateway::ops::users::Refresher;
+use tenfour_s3::HttpConfig;
+use tenfour_ops::users::Refresher;
 use time::{Duration, OffsetDateTime};
 
 /// A request to a host by this name.

@@ -5,9 +5,9 @@ use crate::support::model::Model;
 use crate::support::{ALICE, World};
 use hyper::StatusCode;
 use std::sync::Arc;
-use tenfour_gateway::audit::{AuditConfig, AuditLog, AuditTarget, FileTarget, OnFailure};
-use tenfour_gateway::http::{HttpConfig, Proxies};
-use tenfour_gateway::ops::requester::POLICY;
+use tenfour_ops::audit::{AuditConfig, AuditLog, AuditTarget, FileTarget, OnFailure};
+use tenfour_s3::{HttpConfig, Proxies};
+use tenfour_ops::requester::POLICY;
 use tenfour_metadata::api::cluster::BucketSettings;
 
 /// Nobody reads but over TLS and from this network.

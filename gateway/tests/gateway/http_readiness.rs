@@ -7,8 +7,8 @@ use http_body_util::Full;
 use hyper::{Request, StatusCode};
 use std::net::SocketAddr;
 use std::time::Duration;
-use tenfour_gateway::doors::open_http;
-use tenfour_gateway::http::{Entrance, HEALTH_PATH, HttpConfig, READY_PATH};
+use crate::support::front::open_http;
+use tenfour_s3::{Entrance, HEALTH_PATH, HttpConfig, READY_PATH};
 use tokio::time::{Instant, sleep};
 
 /// However slow the machine is.
@@ -44,8 +44,8 @@ async fn a_gateway_is_ready_while_it_can_serve_and_says_why_when_it_cannot() {
     let mut cluster = Cluster::start(2, 1).await;
     let gateway = cluster.gateway().await;
     let server = open_http(gateway.clone(), loopback()).await.unwrap();
-    let address = server.at;
-    let serving = tokio::spawn(server.serve(std::future::pending()));
+    let address = server.local_addr();
+    let serving = tokio::spawn(server.run(std::future::pending()));
     readiness_becomes(address, None).await;
     cluster.stop_node(1).await;
     readiness_becomes(address, Some("only 1 of 2 nodes can be reached")).await;

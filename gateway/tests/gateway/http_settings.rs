@@ -6,8 +6,8 @@ use crate::support::harness::Cluster;
 use crate::support::scripts;
 use hyper::StatusCode;
 use std::net::SocketAddr;
-use tenfour_gateway::ops::dates::iso_date;
-use tenfour_gateway::ops::now_ms;
+use tenfour_ops::dates::iso_date;
+use tenfour_ops::now_ms;
 use tenfour_metadata::api::ClusterCommand;
 
 const ROOT: (&str, &str) = ("root", "secret");

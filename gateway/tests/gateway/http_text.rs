@@ -3,7 +3,7 @@
 use crate::support::client::{Answer, Call};
 use crate::support::{ALICE, World};
 use hyper::StatusCode;
-use tenfour_gateway::ops::Backend as _;
+use tenfour_ops::Backend as _;
 
 const NAME: &str = "attachment; filename=\"résumé 名.pdf\"";
 

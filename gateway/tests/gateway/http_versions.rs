@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::process::{Command, Output};
 use std::time::Duration;
 use tenfour_gateway::Gateway;
-use tenfour_gateway::doors::open_http;
-use tenfour_gateway::http::HttpConfig;
+use crate::support::front::open_http;
+use tenfour_s3::HttpConfig;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -28,9 +28,9 @@ impl Front {
         let gateway = cluster.gateway().await;
         let config = HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..HttpConfig::default() };
         let server = open_http(gateway.clone(), config).await.unwrap();
-        let at = server.at;
+        let at = server.local_addr();
         let (stop, stopped) = oneshot::channel::<()>();
-        let running = tokio::spawn(server.serve(async move {
+        let running = tokio::spawn(server.run(async move {
             let _ = stopped.await;
         }));
         Self { gateway, at, stop, running }

@@ -4,11 +4,11 @@ use crate::http_front::{has_boto3, text};
 use crate::support::harness::{Cluster, put, read};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-use tenfour_gateway::doors::open_http;
-use tenfour_gateway::http::HttpConfig;
-use tenfour_gateway::ops::lifecycle::{DOCUMENT, Expiration, Lifecycle, Rule};
-use tenfour_gateway::transfer::Wanted;
-use tenfour_gateway::{Gateway, ops};
+use crate::support::front::open_http;
+use tenfour_s3::HttpConfig;
+use tenfour_ops::lifecycle::{DOCUMENT, Expiration, Lifecycle, Rule};
+use tenfour_ops::transfer::Wanted;
+use tenfour_gateway::Gateway;
 use tenfour_metadata::api::cluster::{BucketChange, BucketSettings, ObjectLock};
 use tenfour_metadata::api::index::LifecycleRound;
 use tenfour_metadata::api::{ClusterCommand, Envelope, IndexAnswer, IndexCommand, IndexQuery};
@@ -25,7 +25,7 @@ async fn gateway_with_short_days(cluster: &Cluster) -> Gateway {
 
 async fn keep_time(cluster: &Cluster) {
     loop {
-        cluster.command(ClusterCommand::SetTime { now_ms: ops::now_ms() }).await;
+        cluster.command(ClusterCommand::SetTime { now_ms: tenfour_ops::now_ms() }).await;
         sleep(Duration::from_millis(200)).await;
     }
 }
@@ -50,8 +50,8 @@ async fn boto3_finds_that_everything_expires_as_its_rules_say() {
     let server = open_http(gateway.clone(), config).await.unwrap();
     let mut command = tokio::process::Command::new("python3");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/s3_lifecycle.py"));
-    command.args([&format!("http://{}", server.at), "root", "secret", "--day", &DAY.as_secs().to_string()]);
-    let serving = tokio::spawn(server.serve(std::future::pending()));
+    command.args([&format!("http://{}", server.local_addr()), "root", "secret", "--day", &DAY.as_secs().to_string()]);
+    let serving = tokio::spawn(server.run(std::future::pending()));
     let output = tokio::select! {
         output = timeout(Duration::from_secs(110), command.kill_on_drop(true).output()) => output,
         () = keep_time(&cluster) => unreachable!(),
@@ -117,7 +117,7 @@ async fn a_round_goes_on_where_another_gateway_has_ended() {
 
     // A year from now time passes by the test's word alone.
     let day_ms = DAY.as_millis() as u64;
-    let midnight_ms = (ops::now_ms() + 31_536_000_000) / day_ms * day_ms;
+    let midnight_ms = (tenfour_ops::now_ms() + 31_536_000_000) / day_ms * day_ms;
     cluster.command(ClusterCommand::SetTime { now_ms: midnight_ms + 1 }).await;
     let after = Some(ObjectKey::new(&keys[1]).unwrap());
     let begun = LifecycleRound { midnight_ms, bucket, after, rows: 2, ..LifecycleRound::default() };

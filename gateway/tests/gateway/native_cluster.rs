@@ -11,8 +11,8 @@ use tenfour_client::native::{
     GetOptions, Headers, ListOptions, NamedPart, Precondition, PutMode, PutOptions, Range, Tag,
 };
 use tenfour_gateway::Gateway;
-use tenfour_gateway::doors::open_http;
-use tenfour_gateway::http::HttpConfig;
+use crate::support::front::open_http;
+use tenfour_s3::HttpConfig;
 use tenfour_metadata::api::{ClusterCommand, User};
 use tenfour_rdma::Provider;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -43,9 +43,9 @@ impl World {
         let gateway = cluster.gateway().await;
         let config = HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..HttpConfig::default() };
         let server = open_http(gateway.clone(), config).await.unwrap();
-        let http = server.at;
+        let http = server.local_addr();
         let (stop, stopped) = oneshot::channel::<()>();
-        let running = tokio::spawn(server.serve(async move {
+        let running = tokio::spawn(server.run(async move {
             let _ = stopped.await;
         }));
         let door = Door::at_gateway(gateway.clone()).await;

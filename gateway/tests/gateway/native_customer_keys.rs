@@ -14,9 +14,9 @@ use tenfour_client::native::{
     PutOptions, Range, WireEncryption,
 };
 use tenfour_gateway::GatewayConfig;
-use tenfour_gateway::ops::Backend as _;
-use tenfour_gateway::ops::encryption::EncryptionRules;
-use tenfour_gateway::ops::requester::POLICY;
+use tenfour_ops::Backend as _;
+use tenfour_ops::encryption::EncryptionRules;
+use tenfour_ops::requester::POLICY;
 use tenfour_metadata::api::cluster::BucketSettings;
 use tenfour_rdma::Provider;
 use tenfour_types::native::{Operation, Read, Request, ToClient, ToGateway};

@@ -5,7 +5,7 @@ use crate::support::model::{HASTY, Model};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tenfour_client::native::{Client, Error, GetOptions, PutMode, PutOptions};
-use tenfour_gateway::ops::Backend as _;
+use tenfour_ops::Backend as _;
 use tenfour_metadata::api::ClusterCommand;
 use tenfour_rdma::{Endpoint, OperationError, Provider, Remote};
 use tenfour_types::native::{

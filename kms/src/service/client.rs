@@ -1,7 +1,7 @@
 //! Questions to a key service over HTTP: a few attempts, each with an end, and none for a moment after all have failed.
 
 use super::super::KeyError;
-use crate::tls_client::{self, TlsClientError};
+use tenfour_outbound::tls_client::{self, TlsClientError};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{HeaderMap, Method, Request, StatusCode, Uri};

@@ -12,7 +12,7 @@ mod sigv4;
 mod tests;
 mod vault;
 
-use super::KeyError;
+use crate::KeyError;
 use aws::Aws;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

@@ -2,7 +2,7 @@
 //! and of AWS KMS; [`a_real_vault_is_understood`] asks a real one, where there is a program `vault`.
 
 use super::*;
-use crate::keys::{Asked, Keys};
+use crate::{Asked, Keys};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
@@ -267,8 +267,7 @@ async fn aws_kms_is_signed_for_and_its_refusals_are_told_apart() {
     assert_eq!(*service.asked.lock(), ["GenerateDataKey", "Decrypt"]);
     let refusal = async |key: &str| make(&keys, &asked(key, None, false)).await.unwrap_err();
     assert_eq!(refusal("disabled").await, KeyError::Disabled("disabled".into()));
-    let denied = crate::ops::refusal::Refusal::from(refusal("foreign").await);
-    assert_eq!(denied.code(), "AccessDenied");
+    assert!(matches!(refusal("foreign").await, KeyError::Denied(_)));
     assert_eq!(refusal("missing").await, KeyError::NoSuchKey("missing".into()));
     assert!(matches!(make(&keys, &asked(arn, Some("[]"), false)).await, Err(KeyError::Refused(_))));
 }

@@ -5,7 +5,7 @@
 mod connections;
 mod kafka;
 mod nats;
-pub(crate) mod webhook;
+pub mod webhook;
 
 use bytes::Bytes;
 use connections::Pool;

@@ -17,14 +17,16 @@ const ANSWER_BYTES_MAX: usize = 64 << 10;
 
 type Http = Client<HttpsConnector<HttpConnector>, Full<Bytes>>;
 
-pub(crate) struct Webhook {
+/// An HTTP endpoint that receives messages as POST requests.
+pub struct Webhook {
     url: Uri,
     authorization: Option<HeaderValue>,
     http: OnceLock<Http>,
 }
 
 impl Webhook {
-    pub(crate) fn new(url: &str, token: Option<Token>) -> Result<Self, EventsConfigError> {
+    /// Validates the URL and the bearer token. Does not connect.
+    pub fn new(url: &str, token: Option<Token>) -> Result<Self, EventsConfigError> {
         let is_url = |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
         let parsed = url.parse().ok().filter(is_url);
         let authorization = token.map(|Token(token)| {
@@ -40,7 +42,7 @@ impl Webhook {
     }
 
     /// Whatever status begins with 2 says that it was taken.
-    pub(crate) async fn send(&self, message: Bytes) -> Result<(), SendError> {
+    pub async fn send(&self, message: Bytes) -> Result<(), SendError> {
         let mut request = Request::new(Full::new(message));
         (*request.method_mut(), *request.uri_mut()) = (Method::POST, self.url.clone());
         let headers = request.headers_mut();

@@ -3,7 +3,7 @@
 use super::super::answer::ApiError;
 use super::super::call::Parameters;
 use super::{invalid, limit};
-use crate::keys::keyring::Keyring;
+use tenfour_kms::keyring::Keyring;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;

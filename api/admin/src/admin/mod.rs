@@ -7,13 +7,12 @@ mod orders;
 mod process;
 mod route;
 
-use super::answer::ApiError;
-use super::call::Call;
-use super::{Api, caller, form, signed};
-use crate::audit::AuditLog;
-use crate::ops::Backend;
-use crate::ops::explain::{Asked, explain};
-use crate::ops::requester::{Arrival, Verdict, directory};
+use crate::answer::ApiError;
+use crate::call::Call;
+use crate::{Api, caller, form, signed};
+use tenfour_ops::audit::AuditLog;
+use tenfour_ops::explain::{Asked, explain};
+use tenfour_ops::requester::{Arrival, Verdict, directory};
 use cluster::Overviews;
 use hyper::StatusCode;
 use hyper::body::Incoming;
@@ -72,8 +71,8 @@ impl<E: Into<ApiError>> From<E> for Failure {
 }
 
 /// Answers a request.
-pub async fn answer<B: Backend>(
-    api: &Api<B>,
+pub async fn answer(
+    api: &Api,
     parts: &mut Parts,
     body: Incoming,
     arrival: Arrival,
@@ -108,7 +107,7 @@ fn response(status: StatusCode, told: &Value) -> HttpResponse {
     response
 }
 
-async fn respond<B: Backend>(api: &Api<B>, call: &Call, route: Route, sent: &[u8]) -> Result<Value, Failure> {
+async fn respond(api: &Api, call: &Call, route: Route, sent: &[u8]) -> Result<Value, Failure> {
     // What a policy allowed a moment ago counts no more.
     let config = api.backend.refresh_config().await?;
     let (requester, _) = call.signer()?;

@@ -4,9 +4,9 @@ use super::super::Api;
 use super::super::answer::ApiError;
 use super::super::call::Parameters;
 use super::limit;
-use crate::audit::{AuditLog, REMEMBERED_MAX};
-use crate::counters::EndedRequests;
-use crate::ops::{Backend, Operated};
+use tenfour_ops::audit::{AuditLog, REMEMBERED_MAX};
+use tenfour_ops::counters::EndedRequests;
+use tenfour_ops::{Operated};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 const REQUESTS_USUAL: usize = 200;
 
 /// What it counted since its start.
-pub fn traffic<B: Backend>(api: &Api<B>, operated: &Operated<'_>) -> Value {
+pub fn traffic(api: &Api, operated: &Operated<'_>) -> Value {
     let counted = operated.counters.all().into_iter().chain(api.backend.keys().counted());
     let counted: BTreeMap<String, u64> = counted.chain(api.admin.audit.counted()).collect();
     let figures = operated.counters.requests.figures();

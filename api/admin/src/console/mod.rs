@@ -5,12 +5,12 @@
 
 mod sign_in;
 
-pub use crate::http::api::sts::oidc::code_flow::Client;
+pub use crate::sts::oidc::code_flow::Client;
 pub use sign_in::SignInConfig;
 
-use crate::http::HttpConfig;
-use crate::http::api::sts::oidc::Issuers;
-use crate::http::query::Query;
+use tenfour_s3::HttpConfig;
+use crate::sts::oidc::Issuers;
+use tenfour_s3::query::Query;
 use hyper::header::{
     ACCEPT, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HeaderName,
     HeaderValue, IF_NONE_MATCH, LOCATION, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,
@@ -45,7 +45,7 @@ pub struct ConsoleConfig {
 }
 
 /// Answers browsers.
-pub struct Console {
+pub(crate) struct Console {
     /// What the page has to know before anybody signs in.
     facts: String,
     sign_in: SignIn,
@@ -53,7 +53,7 @@ pub struct Console {
 
 impl Console {
     /// At a listener that is configured so.
-    pub fn new(config: &ConsoleConfig, http: &HttpConfig) -> Self {
+    pub fn new(config: &ConsoleConfig, http: &HttpConfig, issuers: Issuers) -> Self {
         let provider = |provider: &SignInConfig| json!({ "name": provider.name, "url": provider.url, "role_arn": provider.role_arn });
         let facts = json!({
             "region": http.region, "s3": { "port": config.s3_port, "tls": http.tls.is_some() },
@@ -63,7 +63,7 @@ impl Console {
             facts: facts.to_string(),
             sign_in: SignIn::new(
                 &config.sign_in,
-                Issuers::new(http.local_identity_providers, &http.identity_providers),
+                issuers,
             ),
         }
     }
@@ -163,7 +163,7 @@ fn redirect(to: &str) -> HttpResponse {
 }
 
 /// Shuts in what is stored: opened in the console's origin, it can do nothing with a session there.
-pub fn confine(headers: &mut HeaderMap) {
+pub(crate) fn confine(headers: &mut HeaderMap) {
     headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(FILE_POLICY));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
 }

@@ -4,9 +4,9 @@
 //! has in a cookie. So any gateway with the same configuration can finish what another one began.
 
 use super::{Client, PAGES, redirect};
-use crate::http::api::sts::oidc::Issuers;
-use crate::http::api::sts::oidc::code_flow::{Attempt, SignInError};
-use crate::http::query::{Query, percent_decode, percent_encode};
+use crate::sts::oidc::Issuers;
+use crate::sts::oidc::code_flow::{Attempt, SignInError};
+use tenfour_s3::query::{Query, percent_decode, percent_encode};
 use hyper::header::{COOKIE, HOST, HeaderValue, SET_COOKIE};
 use hyper::http::request::Parts;
 use s3s::HttpResponse;

@@ -2,7 +2,7 @@
 
 use super::Changed;
 use super::view::View;
-use crate::http::api::answer::{ApiError, Xml};
+use crate::answer::{ApiError, Xml};
 
 pub(super) fn summary(view: &View<'_>) -> Result<Xml, ApiError> {
     let directory = view.directory;

@@ -1,11 +1,11 @@
 //! Changes of users, groups, roles and policies: decided over the newest version, and done if it still is the newest.
 
 use super::view::{Fresh, View};
-use crate::http::api::Api;
-use crate::http::api::answer::{ApiError, Xml};
-use crate::http::api::call::Call;
-use crate::ops::requester::{Requester, directory};
-use crate::ops::{Backend, OpError};
+use crate::Api;
+use crate::answer::{ApiError, Xml};
+use crate::call::Call;
+use tenfour_ops::requester::{Requester, directory};
+use tenfour_ops::{Backend, OpError};
 use std::time::Duration;
 use tenfour_access::directory::{Changes, KeyChange};
 use tenfour_metadata::api::cluster::IdentityChange;
@@ -19,8 +19,8 @@ const ATTEMPTS: usize = 10;
 const WAIT: Duration = Duration::from_secs(20);
 
 /// Runs an operation, and does what it says is to be changed. Returns when that is in force everywhere.
-pub async fn run<B: Backend>(
-    service: &Api<B>,
+pub async fn run(
+    service: &Api,
     call: &Call,
     requester: &Requester,
     fresh: &Fresh,
@@ -59,7 +59,7 @@ fn busy() -> ApiError {
 }
 
 /// Whether it was done; not when something else was changed before.
-async fn submit<B: Backend>(backend: &B, mut change: IdentityChange) -> Result<bool, ApiError> {
+async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<bool, ApiError> {
     for _ in 0..ATTEMPTS {
         match backend.cluster(ClusterCommand::ChangeIdentities { change: change.clone() }).await {
             Ok(_) => return Ok(true),

@@ -3,7 +3,7 @@
 use super::page::cut;
 use super::show;
 use super::view::View;
-use crate::http::api::answer::{ApiError, Xml};
+use crate::answer::{ApiError, Xml};
 use tenfour_access::directory::{Document as _, Group, ManagedPolicy, Rights, Role, User};
 
 /// Kinds as the call's filter names them, and the lists that they are in.

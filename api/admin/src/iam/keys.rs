@@ -5,9 +5,9 @@ use super::page::page;
 use super::show;
 use super::users;
 use super::view::View;
-use crate::http::api::answer::{ApiError, Xml};
-use crate::http::api::call::Call;
-use crate::ops::{Backend, key_uses};
+use crate::answer::{ApiError, Xml};
+use crate::call::Call;
+use tenfour_ops::{Backend, key_uses};
 use tenfour_access::directory::KeyView;
 
 pub(super) fn create(view: &View<'_>) -> Changed {
@@ -76,8 +76,8 @@ pub(super) fn last_used(view: &View<'_>) -> Result<Xml, ApiError> {
 }
 
 /// Adds when the key that a call names was last used.
-pub(super) async fn with_last_use<B: Backend>(
-    backend: &B,
+pub(super) async fn with_last_use(
+    backend: &dyn Backend,
     call: &Call,
     answer: Xml,
 ) -> Result<Xml, ApiError> {

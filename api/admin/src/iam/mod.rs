@@ -19,11 +19,10 @@ mod table;
 mod users;
 mod view;
 
-use super::answer::{ApiError, Xml};
-use super::call::Call;
-use super::signed::unknown_key;
-use super::{Api, caller};
-use crate::ops::Backend;
+use crate::answer::{ApiError, Xml};
+use crate::call::Call;
+use crate::signed::unknown_key;
+use crate::{Api, caller};
 use tenfour_access::session::SessionOf;
 use view::{Fresh, Target, View};
 
@@ -40,7 +39,7 @@ enum Does {
 type Changed = Result<(tenfour_access::directory::Changes, Xml), ApiError>;
 
 /// Answers a call of IAM.
-pub async fn answer<B: Backend>(service: &Api<B>, call: &Call) -> Result<Xml, ApiError> {
+pub async fn answer(service: &Api, call: &Call) -> Result<Xml, ApiError> {
     let (requester, _) = call.signer()?;
     // They would outlive themselves: with IAM, a user's session could make itself an access key. Amazon asks for a second factor.
     if matches!(

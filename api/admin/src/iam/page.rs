@@ -1,7 +1,7 @@
 //! Lists in pages: `MaxItems` of them, and a `Marker` to go on from.
 
 use super::view::View;
-use crate::http::api::answer::{ApiError, Xml};
+use crate::answer::{ApiError, Xml};
 
 /// Items of a page when the call does not say.
 const ITEMS: usize = 100;

@@ -4,7 +4,7 @@ use super::Changed;
 use super::page::page;
 use super::show;
 use super::view::View;
-use crate::http::api::answer::{ApiError, Xml};
+use crate::answer::{ApiError, Xml};
 use tenfour_access::directory::{Document, Entity, ManagedPolicy, no_such_version};
 
 fn policy<'a>(view: &View<'a>) -> Result<&'a ManagedPolicy, ApiError> {

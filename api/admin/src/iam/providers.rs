@@ -3,7 +3,7 @@
 use super::Changed;
 use super::show;
 use super::view::View;
-use crate::http::api::answer::{ApiError, Xml};
+use crate::answer::{ApiError, Xml};
 use std::collections::BTreeSet;
 use tenfour_access::directory::{Document as _, OidcProvider};
 

@@ -4,7 +4,7 @@ use super::Changed;
 use super::page::page;
 use super::show;
 use super::view::View;
-use crate::http::api::answer::{ApiError, Xml};
+use crate::answer::{ApiError, Xml};
 use tenfour_access::directory::{Document as _, Role, RoleUpdate};
 
 fn role<'a>(view: &View<'a>) -> Result<&'a Role, ApiError> {

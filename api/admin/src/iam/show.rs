@@ -1,8 +1,8 @@
 //! Users, groups, roles and policies as answers show them.
 
-use crate::http::api::answer::Xml;
-use crate::http::query::percent_encode;
-use crate::ops::dates::iso_date;
+use crate::answer::Xml;
+use tenfour_s3::query::percent_encode;
+use tenfour_ops::dates::iso_date;
 use std::collections::BTreeMap;
 use tenfour_access::Directory;
 use tenfour_access::directory::{

@@ -1,7 +1,7 @@
 //! What somebody's policies would say of an action, without doing it.
 
 use super::view::{View, policy_source};
-use crate::http::api::answer::{ApiError, Xml};
+use crate::answer::{ApiError, Xml};
 use tenfour_access::{Context, Identity, Matched, Request, Rules, builtin, decide, matching};
 
 /// Most questions at once: actions times resources.

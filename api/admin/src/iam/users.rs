@@ -4,8 +4,8 @@ use super::Changed;
 use super::page::page;
 use super::show;
 use super::view::View;
-use crate::http::api::answer::{ApiError, Xml};
-use crate::ops::policy_check::unbound_deny;
+use crate::answer::{ApiError, Xml};
+use tenfour_ops::policy_check::unbound_deny;
 use tenfour_access::directory::{Document as _, User};
 
 pub(super) fn create(view: &View<'_>) -> Changed {

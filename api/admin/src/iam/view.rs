@@ -1,9 +1,9 @@
 //! What an operation sees: the call, who calls, and everybody there is.
 
-use crate::http::api::answer::ApiError;
-use crate::http::api::call::Call;
-use crate::http::api::caller;
-use crate::ops::now_ms;
+use crate::answer::ApiError;
+use crate::call::Call;
+use crate::caller;
+use tenfour_ops::now_ms;
 use rand::RngExt as _;
 use std::collections::BTreeMap;
 use tenfour_access::directory::{Birth, Document, Holder, Naming, Role, User};

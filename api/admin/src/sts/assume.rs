@@ -6,9 +6,8 @@ use super::super::call::{Call, Parameters};
 use super::super::caller;
 use super::asked::{self, SOURCE_IDENTITY, Tags, handed_on};
 use super::issue::{self, Issued, Wanted};
-use crate::ops::Backend;
-use crate::ops::requester::{Verdict, directory};
-use crate::sessions::Keys;
+use tenfour_ops::requester::{Verdict, directory};
+use tenfour_ops::sessions::Keys;
 use tenfour_access::directory::Document as _;
 use tenfour_access::session::SessionOf;
 use tenfour_access::{ACCOUNT, Context, Decision, Identity, Named, Request, Rules, builtin, decide};
@@ -20,7 +19,7 @@ const SECONDS_MIN: u64 = 900;
 const SECONDS_DEFAULT: u64 = 3600;
 
 /// `AssumeRole`.
-pub async fn assume_role<B: Backend>(api: &Api<B>, call: &Call) -> Result<Xml, ApiError> {
+pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let (_, identity) = call.signer()?;
     let mut wish = Wish::read(&call.parameters)?;
     if call.parameters.get("SerialNumber").is_some() || call.parameters.get("TokenCode").is_some() {

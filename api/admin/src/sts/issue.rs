@@ -1,9 +1,9 @@
 //! Credentials are made here, and the secret that they come from when there is none yet.
 
 use super::super::answer::{ApiError, Xml};
-use crate::ops::dates::iso_date;
-use crate::ops::{Backend, OpError, now_ms};
-use crate::sessions::{self, ACCESS_KEY_PREFIX, KEY_DOCUMENT, Keys, TOKEN_BYTES_MAX, new_key_document};
+use tenfour_ops::dates::iso_date;
+use tenfour_ops::{Backend, OpError, now_ms};
+use tenfour_ops::sessions::{self, ACCESS_KEY_PREFIX, KEY_DOCUMENT, Keys, TOKEN_BYTES_MAX, new_key_document};
 use std::sync::Arc;
 use tenfour_access::Session;
 use tenfour_access::session::SessionOf;
@@ -37,7 +37,7 @@ pub struct Issued {
 }
 
 /// Buckets and users as they are now, with the secret that sessions come from.
-pub async fn newest<B: Backend>(backend: &B) -> Result<(Arc<Config>, Arc<Keys>), ApiError> {
+pub async fn newest(backend: &dyn Backend) -> Result<(Arc<Config>, Arc<Keys>), ApiError> {
     for _ in 0..ATTEMPTS_MAX {
         let config = backend.refresh_config().await?;
         if let Some(keys) = sessions::keys(&config) {

@@ -7,13 +7,12 @@ pub mod oidc;
 mod user;
 mod web_identity;
 
-use super::Api;
-use super::answer::{ApiError, Xml};
-use super::call::Call;
-use crate::ops::Backend;
+use crate::Api;
+use crate::answer::{ApiError, Xml};
+use crate::call::Call;
 
 /// Answers a call of STS.
-pub async fn answer<B: Backend>(api: &Api<B>, call: &Call) -> Result<Xml, ApiError> {
+pub async fn answer(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     match call.action.as_str() {
         "AssumeRole" => assume::assume_role(api, call).await,
         "AssumeRoleWithWebIdentity" => web_identity::assume_role(api, call).await,

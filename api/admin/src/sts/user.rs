@@ -7,8 +7,8 @@ use super::super::caller;
 use super::asked::{self, Tags};
 use super::assume::policies;
 use super::issue::{self, Wanted};
-use crate::ops::requester::directory;
-use crate::ops::{Backend, OpError};
+use tenfour_ops::requester::directory;
+use tenfour_ops::{OpError};
 use tenfour_access::session::{SessionOf, UNAUTHORIZED_NAME};
 use tenfour_access::{ACCOUNT, PrincipalKind};
 
@@ -45,7 +45,7 @@ fn seconds(call: &Call) -> Result<u64, ApiError> {
 }
 
 /// `GetSessionToken`: the same user, for some time.
-pub async fn session<B: Backend>(api: &Api<B>, call: &Call) -> Result<Xml, ApiError> {
+pub async fn session(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let (requester, _) = call.signer()?;
     let seconds = seconds(call)?;
     if call.parameters.get("SerialNumber").is_some() || call.parameters.get("TokenCode").is_some() {
@@ -60,7 +60,7 @@ pub async fn session<B: Backend>(api: &Api<B>, call: &Call) -> Result<Xml, ApiEr
 }
 
 /// `GetFederationToken`: somebody else, who may do what the user may and the call's policies allow.
-pub async fn federation<B: Backend>(api: &Api<B>, call: &Call) -> Result<Xml, ApiError> {
+pub async fn federation(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     const ACTION: &str = "sts:GetFederationToken";
     let (requester, _) = call.signer()?;
     let seconds = seconds(call)?;

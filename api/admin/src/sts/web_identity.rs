@@ -7,8 +7,8 @@ use super::asked::Tags;
 use super::assume::{Assuming, Wish};
 use super::issue;
 use super::oidc::{self, Claims, Untrusted, audiences, texts};
-use crate::ops::requester::directory;
-use crate::ops::{Backend, now_ms};
+use tenfour_ops::requester::directory;
+use tenfour_ops::{now_ms};
 use serde_json::Value;
 use std::borrow::Cow;
 use tenfour_access::condition_keys::SESSION_CLAIMS;
@@ -24,7 +24,7 @@ const SOURCE: &str = "https://aws.amazon.com/source_identity";
 const OF_TOKEN: [&str; 7] = ["iss", "exp", "iat", "nbf", "jti", "azp", "aud"];
 
 /// `AssumeRoleWithWebIdentity`. Nobody signs it: the token says who asks.
-pub async fn assume_role<B: Backend>(api: &Api<B>, call: &Call) -> Result<Xml, ApiError> {
+pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let mut wish = Wish::read(&call.parameters)?;
     let token = call.parameters.required("WebIdentityToken")?;
     let issuer = oidc::issuer(token).ok_or_else(|| invalid(oidc::NO_TOKEN))?;

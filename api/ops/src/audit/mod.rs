@@ -19,8 +19,8 @@ pub use recent::REMEMBERED_MAX;
 pub use record::Record;
 pub use syslog::{SyslogAddress, SyslogAddressError};
 
-use crate::events::{EventsConfigError, Token};
-use crate::ops::requester::Entry;
+use tenfour_outbound::events::{EventsConfigError, Token};
+use crate::requester::Entry;
 use buckets::BucketLogs;
 use parking_lot::Mutex;
 use queue::Queue;
@@ -36,7 +36,7 @@ use tokio::time::timeout;
 use writer::{Sink, Writer};
 
 /// Said while nothing is served since nothing could be logged.
-pub(crate) const UNLOGGED: &str = "The gateway's audit log cannot be written: try again shortly.";
+pub const UNLOGGED: &str = "The gateway's audit log cannot be written: try again shortly.";
 
 /// What is in the queue when the gateway ends has so long to be written.
 const LAST_WITHIN: Duration = Duration::from_secs(5);

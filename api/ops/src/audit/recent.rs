@@ -3,7 +3,7 @@
 //! A request leaves what it was as it is. It becomes text when somebody looks.
 
 use super::record::{METHOD_MAX, REMARK_MAX, Record, TEXT_MAX, cut};
-use crate::ops::requester::Verdict;
+use crate::requester::Verdict;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::net::IpAddr;

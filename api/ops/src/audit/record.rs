@@ -1,7 +1,7 @@
 //! What is said of a request.
 
-use crate::ops::dates::iso_date;
-use crate::ops::requester::Verdict;
+use crate::dates::iso_date;
+use crate::requester::Verdict;
 use serde::Serialize;
 use std::borrow::Cow;
 use std::net::IpAddr;

@@ -2,8 +2,8 @@
 //!
 //! Syslog confirms nothing. What was sent into a connection that breaks a moment later may be lost.
 
-use crate::ops::dates::iso_date;
-use crate::ops::now_ms;
+use crate::dates::iso_date;
+use crate::now_ms;
 use std::fmt;
 use std::io;
 use std::path::PathBuf;

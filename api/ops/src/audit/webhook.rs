@@ -5,8 +5,8 @@
 //! everything waits until somebody has mended that.
 
 use super::AuditError;
-use crate::events::webhook::Webhook;
-use crate::events::{SendError, Token};
+use tenfour_outbound::events::webhook::Webhook;
+use tenfour_outbound::events::{SendError, Token};
 use bytes::Bytes;
 
 /// Most lines of one POST, bytes.

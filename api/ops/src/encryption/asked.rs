@@ -1,7 +1,7 @@
 //! What clients ask for: in headers of HTTP, in fields of forms, or in what another protocol has in their place.
 
-use crate::keys::{Asked, CustomerKey};
-use crate::ops::refusal::Refusal;
+use tenfour_kms::{Asked, CustomerKey};
+use crate::refusal::Refusal;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use std::collections::BTreeMap;

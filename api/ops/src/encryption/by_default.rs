@@ -1,6 +1,6 @@
 //! How a bucket's objects are encrypted when their requests say nothing of it.
 
-use crate::keys::Asked;
+use tenfour_kms::Asked;
 use serde::{Deserialize, Serialize};
 use tenfour_metadata::api::Config;
 use tenfour_metadata::api::cluster::BucketSettings;

@@ -13,11 +13,11 @@ mod permission;
 mod sealed;
 pub mod told;
 
-use super::attributes;
-use super::refusal::Refusal;
-use super::requester::Wants;
-use super::{Backend, OpError};
-use crate::keys::{Asked, CustomerKey, KeyError};
+use crate::attributes;
+use crate::refusal::Refusal;
+use crate::requester::Wants;
+use crate::{Backend, OpError};
+use tenfour_kms::{Asked, CustomerKey, KeyError};
 use crate::transfer::{AccessError, Authorise, Destination, Reading, Sink as _, Source, Stored, WriteError};
 use by_default::Rule;
 use permission::KeyUse;
@@ -50,7 +50,7 @@ pub struct Encrypting {
 
 impl Encrypting {
     /// A new object or upload, as its request asks for it, or else its bucket.
-    pub async fn new<B: Backend>(backend: &B, wants: &Wants, asked: Option<Asked>) -> Result<Self, OpError> {
+    pub async fn new(backend: &dyn Backend, wants: &Wants, asked: Option<Asked>) -> Result<Self, OpError> {
         let mut encrypting = Self::make(backend, wants.bucket(), asked).await?;
         if let Some((_, encryption)) = &encrypting.with {
             let used = KeyUse::begin(backend, wants, encryption, permission::TO_STORE).await?;
@@ -60,12 +60,12 @@ impl Encrypting {
     }
 
     /// An object that the gateway itself stores, as its bucket asks for it.
-    pub async fn by_default<B: Backend>(backend: &B, bucket: &BucketName) -> Result<Self, OpError> {
+    pub async fn by_default(backend: &dyn Backend, bucket: &BucketName) -> Result<Self, OpError> {
         Self::make(backend, bucket, None).await
     }
 
-    async fn make<B: Backend>(
-        backend: &B,
+    async fn make(
+        backend: &dyn Backend,
         bucket: &BucketName,
         asked: Option<Asked>,
     ) -> Result<Self, OpError> {
@@ -91,8 +91,8 @@ impl Encrypting {
     }
 
     /// A part of an upload that was begun with these headers.
-    pub async fn part<B: Backend>(
-        backend: &B,
+    pub async fn part(
+        backend: &dyn Backend,
         wants: &Wants,
         upload: &Headers,
         customer: Option<CustomerKey>,
@@ -128,8 +128,8 @@ impl Encrypting {
 
     /// The object that an upload becomes which was begun so. It is refused as another part would be: with a key that is refused, nobody could read
     /// it. A client's own key (SSE-C) does not come with the request.
-    pub async fn whole<B: Backend>(
-        backend: &B,
+    pub async fn whole(
+        backend: &dyn Backend,
         wants: &Wants,
         encryption: Option<&Encryption>,
     ) -> Result<Self, OpError> {
@@ -159,28 +159,28 @@ impl Encrypting {
     }
 
     /// Who writes, as long as the bucket's default is the one that is followed here, and the key may be used.
-    pub(crate) fn watch<'a>(&'a self, who: &'a dyn Authorise) -> Unchanged<'a> {
+    pub fn watch<'a>(&'a self, who: &'a dyn Authorise) -> Unchanged<'a> {
         let encryption = self.with.as_ref().map(|(_, encryption)| encryption);
         Unchanged::new(who, self.followed.as_ref(), self.used.as_ref().zip(encryption))
     }
 
     /// The wrapped data key; `None` for plaintext.
-    pub(crate) fn encryption(&self) -> Option<&Encryption> {
+    pub fn encryption(&self) -> Option<&Encryption> {
         self.with.as_ref().map(|(_, encryption)| encryption)
     }
 
     /// Attaches the data key to a source, so that the PUT pipeline encrypts it.
-    pub(crate) fn seal<'a, S: Source>(&'a self, source: &'a mut S) -> Sealed<'a, S> {
+    pub fn seal<'a>(&'a self, source: &'a mut dyn Source) -> Sealed<'a> {
         Sealed { source, with: self.with.as_ref().map(|(key, encryption)| (key, encryption.kind)) }
     }
 
     /// Stores an object or a part so.
-    pub async fn store<B: Backend, S: Source>(
+    pub async fn store(
         &self,
-        backend: &B,
+        backend: &dyn Backend,
         who: &dyn Authorise,
         to: Destination,
-        source: &mut S,
+        source: &mut dyn Source,
     ) -> Result<Stored, WriteError> {
         let who = self.watch(who);
         let stored = backend.put(&who, to, &mut self.seal(source)).await;
@@ -189,7 +189,7 @@ impl Encrypting {
 }
 
 /// Denies a write with SSE-C if the bucket blocks that. Returns the rule that allowed it.
-async fn admit_customer_key<B: Backend>(backend: &B, bucket: &BucketName) -> Result<Option<Rule>, OpError> {
+async fn admit_customer_key(backend: &dyn Backend, bucket: &BucketName) -> Result<Option<Rule>, OpError> {
     let blocks =
         |rule: &Option<Rule>| rule.as_ref().is_some_and(|rule| rule.blocks_customer_keys == Some(true));
     let mut rule = Rule::of_bucket(&backend.config(), bucket);
@@ -200,12 +200,12 @@ async fn admit_customer_key<B: Backend>(backend: &B, bucket: &BucketName) -> Res
 }
 
 /// How everything is encrypted that nobody says anything of; not before the whole cluster can read it.
-pub fn of_cluster<B: Backend>(backend: &B) -> Option<Rule> {
+pub fn of_cluster(backend: &dyn Backend) -> Option<Rule> {
     (backend.encryption_rules().by_default && backend.level() >= VERSIONS).then(Rule::default)
 }
 
 /// Refuses a default by which nothing could be stored.
-pub async fn try_out<B: Backend>(backend: &B, rule: &Rule) -> Result<(), OpError> {
+pub async fn try_out(backend: &dyn Backend, rule: &Rule) -> Result<(), OpError> {
     Ok(backend.keys().make(&backend.config(), &rule.asked()).await.map(drop)?)
 }
 
@@ -221,10 +221,10 @@ pub enum Sought {
 }
 
 /// Lets an object be read by who may, and has its key if it needs one.
-pub async fn unlock<B: Backend>(
-    backend: &B,
+pub async fn unlock(
+    backend: &dyn Backend,
     wants: &Wants,
-    reading: &mut Reading<B::Body>,
+    reading: &mut Reading,
     customer: Option<&CustomerKey>,
     sought: Sought,
 ) -> Result<(), OpError> {
@@ -249,8 +249,8 @@ pub async fn unlock<B: Backend>(
 }
 
 /// Refuses who may not know the checksums of what is encrypted so, with the errors of a read. A service is not asked for its keys.
-pub async fn admit_to_checksums<B: Backend>(
-    backend: &B,
+pub async fn admit_to_checksums(
+    backend: &dyn Backend,
     wants: &Wants,
     encryption: &Encryption,
 ) -> Result<(), OpError> {
@@ -262,7 +262,7 @@ pub async fn admit_to_checksums<B: Backend>(
 }
 
 /// Whether an answer may tell an object's checksums to who did not ask for them, by what is known here.
-pub fn tells_checksums<B: Backend>(backend: &B, wants: &Wants, encryption: Option<&Encryption>) -> bool {
+pub fn tells_checksums(backend: &dyn Backend, wants: &Wants, encryption: Option<&Encryption>) -> bool {
     encryption.filter(|known| known.kind == EncryptionKind::Kms).is_none_or(|encryption| {
         permission::may(backend, wants, encryption, permission::TO_READ)
             && backend.keys().check_known(&backend.config(), encryption).is_ok()

@@ -1,8 +1,8 @@
 //! Keys of the keyring that are for those alone whom policies let use them, as with Amazon's KMS: beside what a request needs of S3.
 
-use crate::keys::Keys;
-use crate::ops::requester::{Requester, Wants};
-use crate::ops::{Backend, OpError};
+use tenfour_kms::Keys;
+use crate::requester::{Requester, Wants};
+use crate::{Backend, OpError};
 use crate::transfer::AccessError;
 use std::sync::Arc;
 use tenfour_metadata::api::Config;
@@ -16,8 +16,8 @@ pub(super) const TO_READ: &[&str] = &["kms:Decrypt"];
 pub(super) const TO_ADD: &[&str] = &["kms:GenerateDataKey", "kms:Decrypt"];
 
 /// Refuses who may not use the key of an encryption for that: by what is known here, or by the newest policies when those refuse.
-pub(super) async fn admit<B: Backend>(
-    backend: &B,
+pub(super) async fn admit(
+    backend: &dyn Backend,
     wants: &Wants,
     encryption: &Encryption,
     actions: &[&str],
@@ -31,7 +31,7 @@ pub(super) async fn admit<B: Backend>(
 }
 
 /// Whether who asks may use the key for that, by what is known here. Only asked: nothing is refused if not.
-pub(super) fn may<B: Backend>(backend: &B, wants: &Wants, encryption: &Encryption, actions: &[&str]) -> bool {
+pub(super) fn may(backend: &dyn Backend, wants: &Wants, encryption: &Encryption, actions: &[&str]) -> bool {
     decide(&backend.keys(), &wants.who().aside(), &backend.config(), encryption, actions).is_ok()
 }
 
@@ -57,8 +57,8 @@ pub(super) struct KeyUse {
 
 impl KeyUse {
     /// By who is admitted to it now.
-    pub(super) async fn begin<B: Backend>(
-        backend: &B,
+    pub(super) async fn begin(
+        backend: &dyn Backend,
         wants: &Wants,
         encryption: &Encryption,
         actions: &'static [&'static str],

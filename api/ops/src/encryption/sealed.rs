@@ -10,12 +10,13 @@ use tenfour_metadata::api::{Bucket, Config};
 use tenfour_types::{BucketName, Encryption, EncryptionKind};
 
 /// The bytes of a write, and the key that they are encrypted with.
-pub(crate) struct Sealed<'a, S> {
-    pub(super) source: &'a mut S,
+pub struct Sealed<'a> {
+    pub(super) source: &'a mut dyn Source,
     pub(super) with: Option<(&'a DataKey, EncryptionKind)>,
 }
 
-impl<S: Source> Source for Sealed<'_, S> {
+#[async_trait::async_trait]
+impl Source for Sealed<'_> {
     fn size(&self) -> u64 {
         self.source.size()
     }
@@ -24,12 +25,12 @@ impl<S: Source> Source for Sealed<'_, S> {
         self.source.is_size_exact()
     }
 
-    fn ready(&mut self) -> impl Future<Output = Result<(), SourceError>> + Send {
-        self.source.ready()
+    async fn ready(&mut self) -> Result<(), SourceError> {
+        self.source.ready().await
     }
 
-    fn read(&mut self, into: &mut [u8]) -> impl Future<Output = Result<usize, SourceError>> + Send {
-        self.source.read(into)
+    async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError> {
+        self.source.read(into).await
     }
 
     fn wants_md5(&self) -> bool {
@@ -49,14 +50,14 @@ impl<S: Source> Source for Sealed<'_, S> {
         self.with.is_some_and(|(_, kind)| kind != EncryptionKind::S3)
     }
 
-    fn finish(&mut self, digested: Digested) -> impl Future<Output = Result<Summary, SourceError>> + Send {
-        self.source.finish(digested)
+    async fn finish(&mut self, digested: Digested) -> Result<Summary, SourceError> {
+        self.source.finish(digested).await
     }
 }
 
 /// Who may write, as long as the bucket's default is the one that was followed: a gateway that had not heard of a new one would else store
 /// plain text after the change was acknowledged. So would one that had not heard that the key is refused, or not for who writes.
-pub(crate) struct Unchanged<'a> {
+pub struct Unchanged<'a> {
     who: &'a dyn Authorise,
     followed: Option<&'a Option<Rule>>,
     key: Option<(&'a KeyUse, &'a Encryption)>,
@@ -73,7 +74,7 @@ impl<'a> Unchanged<'a> {
     }
 
     /// Whether it was refused for that when it was decided last.
-    pub(in crate::ops) fn has_changed(&self) -> bool {
+    pub fn has_changed(&self) -> bool {
         self.has_changed.load(Ordering::Relaxed)
     }
 }
@@ -113,7 +114,7 @@ mod tests {
     use super::super::by_default::DOCUMENT;
     use super::super::permission::TO_STORE;
     use super::*;
-    use crate::ops::requester::Requester;
+    use crate::requester::Requester;
     use std::sync::Arc;
     use tenfour_metadata::api::BucketState;
     use tenfour_metadata::api::cluster::{BucketSettings, Identities};

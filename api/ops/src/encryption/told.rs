@@ -1,7 +1,7 @@
 //! What clients are told of how an object is encrypted, as headers.
 
 use super::asked::{AES256, BUCKET_KEY, CONTEXT, KEY_ID, KMS, METHOD, OWN, md5_of};
-use crate::keys::CustomerKey;
+use tenfour_kms::CustomerKey;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use tenfour_types::{Encryption, EncryptionKind};

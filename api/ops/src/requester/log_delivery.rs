@@ -2,9 +2,9 @@
 
 use super::base_context;
 use super::laws::Laws;
-use crate::acls;
-use crate::ops::actions::PUT_OBJECT;
-use crate::ops::facts;
+use crate::stored_acls;
+use crate::actions::PUT_OBJECT;
+use crate::facts;
 use tenfour_access::acl::Of;
 use tenfour_access::{ACCOUNT, Principal, Request, matching};
 use tenfour_metadata::api::{Bucket, Config};
@@ -43,7 +43,7 @@ impl LogDelivery {
             Request { principal: &principal, action: PUT_OBJECT, resource: &resource, context: &context };
         let matched = matching(laws.as_ref().and_then(|laws| laws.policy.as_ref()), &request);
         let grant =
-            acls::of_bucket(target, &settings).allows(Of::Bucket, (&principal, None), PUT_OBJECT, true);
+            stored_acls::of_bucket(target, &settings).allows(Of::Bucket, (&principal, None), PUT_OBJECT, true);
         if matched.iter().any(|statement| !statement.allows) {
             Self::Denied
         } else if grant.is_some() || !matched.is_empty() {

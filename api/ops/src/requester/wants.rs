@@ -2,10 +2,10 @@
 
 use super::laws::{Laws, PublicAccess, minds_tags};
 use super::{Arrival, Question, Requester, overwrite, rules_of};
-use crate::acls;
-use crate::ops::actions::{self, PUT_OBJECT, is_of_existing, is_of_initiator};
-use crate::ops::facts::Fact;
-use crate::ops::{Backend, OpError};
+use crate::stored_acls;
+use crate::actions::{self, PUT_OBJECT, is_of_existing, is_of_initiator};
+use crate::facts::Fact;
+use crate::{Backend, OpError};
 use crate::transfer::{AccessError, Asker, Authorise};
 use parking_lot::Mutex;
 use std::borrow::Cow;
@@ -170,7 +170,7 @@ impl Wants {
     }
 
     /// The bucket, by the cached version, or by the newest when that one refuses. For who signed nothing, that one was asked for before.
-    pub async fn bucket_now<B: Backend>(&self, backend: &B) -> Result<Bucket, OpError> {
+    pub async fn bucket_now(&self, backend: &dyn Backend) -> Result<Bucket, OpError> {
         match self.check(&backend.config()) {
             Err(_) if !self.who.is_anonymous() => Ok(self.check(&*backend.refresh_config().await?)?),
             decided => Ok(decided?),
@@ -192,7 +192,7 @@ impl Wants {
             && (settings
                 .and_then(|settings| Laws::of(&self.bucket, settings))
                 .is_some_and(|laws| laws.minds_tags)
-                || settings.is_some_and(acls::count)
+                || settings.is_some_and(stored_acls::count)
                 || self
                     .who
                     .session
@@ -298,7 +298,7 @@ impl Wants {
         let is_put = action == "s3:PutObjectAcl" && self.asks.actions.contains(&PUT_OBJECT);
         let action = if is_put { PUT_OBJECT } else { action };
         let ignores_public = || PublicAccess::of(settings).ignores_acls;
-        acls::allow((bucket, settings), self.seen(), identity, action, ignores_public)
+        stored_acls::allow((bucket, settings), self.seen(), identity, action, ignores_public)
     }
 
     fn context(&self, config: &Config, identity: &Arc<Identity>) -> Arc<Context> {
@@ -389,7 +389,7 @@ pub struct Visitor<'a>(pub &'a Wants);
 
 impl Visitor<'_> {
     /// Refuses who is not known, and a bucket that is not there.
-    pub async fn enter<B: Backend>(&self, backend: &B) -> Result<Bucket, OpError> {
+    pub async fn enter(&self, backend: &dyn Backend) -> Result<Bucket, OpError> {
         match self.check(&backend.config()) {
             Err(_) if !self.0.who.is_anonymous() => Ok(self.check(&*backend.refresh_config().await?)?),
             decided => Ok(decided?),

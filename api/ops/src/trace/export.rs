@@ -4,7 +4,7 @@
 
 use super::otlp::{Finished, message, spans};
 use super::{Parent, Trace};
-use crate::events::webhook::Webhook;
+use tenfour_outbound::events::webhook::Webhook;
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::sync::Arc;
@@ -93,7 +93,7 @@ impl Tracer {
     }
 
     /// A trace for a request, if it is to have one; `parent` is what its client said.
-    pub(crate) fn begin(&self, parent: impl FnOnce() -> Option<Parent>) -> Option<Arc<Trace>> {
+    pub fn begin(&self, parent: impl FnOnce() -> Option<Parent>) -> Option<Arc<Trace>> {
         let shared = self.0.as_ref()?;
         let parent = parent();
         let is_traced = match parent {
@@ -104,7 +104,7 @@ impl Tracer {
     }
 
     /// A request that was traced is over.
-    pub(crate) fn end(&self, trace: &Trace, finished: &Finished) {
+    pub fn end(&self, trace: &Trace, finished: &Finished) {
         let Some(shared) = &self.0 else { return };
         let spans = spans(trace, finished);
         let mut waiting = shared.waiting.lock();

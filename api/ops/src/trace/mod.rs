@@ -8,8 +8,8 @@ mod otlp;
 mod parent;
 
 pub use export::{Tracer, TracingConfig, TracingError};
-pub(crate) use otlp::Finished;
-pub(crate) use parent::{Parent, TRACEPARENT};
+pub use otlp::Finished;
+pub use parent::{Parent, TRACEPARENT};
 
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tenfour_types::{NodeId, ShardIndex, TargetId};
 
 /// Said of a disk whose answer nobody waited for any longer.
-pub(crate) const LATE: &str = "late: others were asked in its place";
+pub const LATE: &str = "late: others were asked in its place";
 /// Of a large object, so many answers are told.
 const SPANS_MAX: usize = 1000;
 
@@ -26,7 +26,7 @@ tokio::task_local! {
 }
 
 /// One request, and what it has waited for.
-pub(crate) struct Trace {
+pub struct Trace {
     id: u128,
     /// Of the request itself.
     span: u64,
@@ -49,10 +49,10 @@ struct Wait {
 
 /// A shard, and who was asked to store or send it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Shard {
-    pub(crate) node: Option<NodeId>,
-    pub(crate) target: TargetId,
-    pub(crate) index: ShardIndex,
+pub struct Shard {
+    pub node: Option<NodeId>,
+    pub target: TargetId,
+    pub index: ShardIndex,
 }
 
 impl Trace {
@@ -77,12 +77,12 @@ impl Trace {
 }
 
 /// The trace of the request that is polled now.
-pub(crate) fn current() -> Option<Arc<Trace>> {
+pub fn current() -> Option<Arc<Trace>> {
     CURRENT.try_with(Arc::clone).ok()
 }
 
 /// Does something for a request.
-pub(crate) fn during<T>(trace: Option<&Arc<Trace>>, work: impl FnOnce() -> T) -> T {
+pub fn during<T>(trace: Option<&Arc<Trace>>, work: impl FnOnce() -> T) -> T {
     match trace {
         Some(trace) => CURRENT.sync_scope(trace.clone(), work),
         None => work(),
@@ -90,7 +90,7 @@ pub(crate) fn during<T>(trace: Option<&Arc<Trace>>, work: impl FnOnce() -> T) ->
 }
 
 /// The same of what waits.
-pub(crate) async fn around<F: Future>(trace: Option<Arc<Trace>>, work: F) -> F::Output {
+pub async fn around<F: Future>(trace: Option<Arc<Trace>>, work: F) -> F::Output {
     match trace {
         Some(trace) => CURRENT.scope(trace, work).await,
         None => work.await,
@@ -98,7 +98,7 @@ pub(crate) async fn around<F: Future>(trace: Option<Arc<Trace>>, work: F) -> F::
 }
 
 /// Notes how long something takes, if it ends.
-pub(crate) async fn waited<F: Future>(name: &'static str, work: F) -> F::Output {
+pub async fn waited<F: Future>(name: &'static str, work: F) -> F::Output {
     let Some(trace) = current() else { return work.await };
     let begun = Instant::now();
     let done = work.await;
@@ -107,7 +107,7 @@ pub(crate) async fn waited<F: Future>(name: &'static str, work: F) -> F::Output 
 }
 
 /// Notes how long a disk took for a shard, or that nobody waited for it any longer.
-pub(crate) fn shard(name: &'static str, begun: Instant, of: impl FnOnce() -> (Shard, Option<String>)) {
+pub fn shard(name: &'static str, begun: Instant, of: impl FnOnce() -> (Shard, Option<String>)) {
     let _ = CURRENT.try_with(|trace| {
         let (shard, error) = of();
         trace.note(Wait { name, begun, took: begun.elapsed(), shard: Some(shard), error });

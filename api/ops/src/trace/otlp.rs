@@ -14,14 +14,19 @@ const ERROR: u8 = 2;
 const PATH_MAX: usize = 1000;
 
 /// What became of a request that was traced.
-pub(crate) struct Finished {
-    pub(crate) operation: String,
-    pub(crate) request_id: String,
-    pub(crate) method: String,
-    pub(crate) path: String,
+pub struct Finished {
+    /// The S3 operation, which names the root span.
+    pub operation: String,
+    /// The ID that the client received in `x-amz-request-id`.
+    pub request_id: String,
+    /// The HTTP method.
+    pub method: String,
+    /// The URL path, without the query.
+    pub path: String,
     /// `None` when the client had gone.
-    pub(crate) status: Option<u16>,
-    pub(crate) took: Duration,
+    pub status: Option<u16>,
+    /// Total duration of the request.
+    pub took: Duration,
 }
 
 /// An attribute.

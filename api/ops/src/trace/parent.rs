@@ -3,20 +3,22 @@
 use std::str;
 
 /// The name of the header.
-pub(crate) const TRACEPARENT: &str = "traceparent";
+pub const TRACEPARENT: &str = "traceparent";
 
 /// The client's part of a trace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Parent {
-    pub(crate) trace: u128,
-    pub(crate) span: u64,
+pub struct Parent {
+    /// The trace ID.
+    pub trace: u128,
+    /// The ID of the client's span.
+    pub span: u64,
     /// Whether the client traces this request.
-    pub(crate) is_sampled: bool,
+    pub is_sampled: bool,
 }
 
 impl Parent {
     /// `VERSION-TRACE-SPAN-FLAGS`, in lower-case hexadecimal digits. Later versions may have more behind that.
-    pub(crate) fn read(text: &[u8]) -> Option<Self> {
+    pub fn read(text: &[u8]) -> Option<Self> {
         let text = str::from_utf8(text).ok()?;
         let mut parts = text.split('-');
         let mut number = |digits: usize| {

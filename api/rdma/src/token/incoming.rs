@@ -8,10 +8,10 @@ use super::super::body::{Piece, copy_piece};
 use super::super::memory::Permit;
 use super::TokenRefusal;
 use super::sessions::Lent;
-use crate::ops::checksum::{Hashers, name};
-use crate::ops::refusal::Refusal;
-use crate::ops::transient::{Transient, TransientCheck};
-use crate::transfer::{Digested, Source, SourceError, Summary, WriteError};
+use tenfour_ops::checksum::{Hashers, name};
+use tenfour_ops::refusal::Refusal;
+use tenfour_ops::transient::{Transient, TransientCheck};
+use tenfour_ops::transfer::{Digested, Source, SourceError, Summary, WriteError};
 use std::collections::VecDeque;
 use tenfour_rdma::{Buffer, ForeignCompletion, RemoteAddress};
 use tenfour_types::native::{CHUNK_BYTES, CHUNKS_OPEN_MAX};
@@ -134,6 +134,7 @@ impl TokenSource {
     }
 }
 
+#[async_trait::async_trait]
 impl Source for TokenSource {
     fn size(&self) -> u64 {
         self.size

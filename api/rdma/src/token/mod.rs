@@ -1,5 +1,5 @@
 //! S3 over RDMA, steered by HTTP headers: connections to queue pairs of clients that know nothing of tenfour, and the bytes that go over
-//! them. What is said in HTTP is in `crate::http`; what is said in a header is in `tenfour_types::rdma_token`.
+//! them. What is said in HTTP is in `tenfour_s3`; what is said in a header is in `tenfour_types::rdma_token`.
 //!
 //! Three shapes. A *connection* (`/.s3rdma-rc/connect`) stands for many transfers: each names the client's memory, which is read or
 //! written from here; the client can reach nothing of ours. A *target* (cuObject's) is the same without a connection: the descriptor says all that a
@@ -24,11 +24,11 @@ pub use incoming::{Checks, TokenSource};
 pub use memory::TokenMemory;
 pub use outgoing::DeliverError;
 
-use super::memory::{Lender, share_of};
-use super::users::{Member, Users};
-use crate::counters::TokenCounters;
-use crate::ops::refusal::{Refusal, slow_down};
-use crate::transfer::Sink;
+use crate::memory::{Lender, share_of};
+use crate::users::{Member, Users};
+use tenfour_ops::counters::TokenCounters;
+use tenfour_ops::refusal::{Refusal, slow_down};
+use tenfour_ops::transfer::Sink;
 use incoming::Pull;
 use memory::Way;
 use parking_lot::Mutex;
@@ -320,11 +320,11 @@ impl Tokens {
     }
 
     /// Writes `bytes` of an object into a client's memory. Where that is not supported, nothing has been taken from `sink`.
-    pub async fn deliver<S: Sink>(
+    pub async fn deliver(
         &self,
         owner: &str,
         memory: &TokenMemory,
-        sink: &mut S,
+        sink: &mut dyn Sink,
         bytes: u64,
     ) -> Result<(), DeliverError> {
         let lent = self.lend(owner, memory).await?;

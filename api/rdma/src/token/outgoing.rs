@@ -6,8 +6,8 @@
 
 use super::super::memory::{Lender, Permit};
 use super::TokenRefusal;
-use crate::ops::refusal::Refusal;
-use crate::transfer::{ReadError, Sink};
+use tenfour_ops::refusal::Refusal;
+use tenfour_ops::transfer::{ReadError, Sink};
 use std::collections::VecDeque;
 use tenfour_rdma::{Buffer, ForeignCompletion, ForeignPair, OperationError, RemoteAddress};
 use tenfour_types::native::{CHUNK_BYTES, CHUNKS_OPEN_MAX};
@@ -34,8 +34,8 @@ impl From<DeliverError> for Refusal {
 }
 
 /// Writes all that `sink` yields, which is so many bytes; with the last of them goes `immediate`, if there is one.
-pub(super) async fn deliver<S: Sink>(
-    sink: &mut S,
+pub(super) async fn deliver(
+    sink: &mut dyn Sink,
     bytes: u64,
     (pair, to): (&ForeignPair, RemoteAddress),
     lender: &Lender,
@@ -74,7 +74,7 @@ struct Chunk {
 }
 
 impl Writer<'_> {
-    async fn write<S: Sink>(&mut self, sink: &mut S) -> Result<(), DeliverError> {
+    async fn write(&mut self, sink: &mut dyn Sink) -> Result<(), DeliverError> {
         while let Some(piece) = sink.next().await {
             self.take(&piece?).await?;
         }

@@ -9,7 +9,7 @@ use super::super::memory::share_bytes;
 use super::agreed::{Agreed, Counted, Transfer};
 use super::incoming::{Checks, TokenSource};
 use super::{DeliverError, TokenRefusal, Tokens, outgoing, pair_token, peer};
-use crate::transfer::Sink;
+use tenfour_ops::transfer::Sink;
 use std::time::{Duration, Instant};
 use tenfour_rdma::{Admits, RemoteAddress};
 use tenfour_types::Scaled;
@@ -105,7 +105,7 @@ impl Agreed {
     }
 
     /// Writes `bytes` of an object into the client's memory, the last of them with the cookie.
-    pub async fn deliver<S: Sink>(&self, sink: &mut S, bytes: u64) -> Result<(), DeliverError> {
+    pub async fn deliver(&self, sink: &mut dyn Sink, bytes: u64) -> Result<(), DeliverError> {
         let cookie = Some(self.prepare.cookie);
         outgoing::deliver(sink, bytes, (&self.pair, self.from), &self.lender, cookie).await
     }

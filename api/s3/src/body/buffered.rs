@@ -10,11 +10,11 @@
 use super::expected::{Expected, trailing_transient, verify_trailer};
 use super::intake::Intake;
 use super::memory::MemoryBudget;
-use crate::ops::checksum::{Hasher, name};
-use crate::ops::pace::Pace;
-use crate::ops::refusal::{Refusal, slow_down};
-use crate::ops::transient::TransientCheck;
-use crate::transfer::SourceError;
+use tenfour_ops::checksum::{Hasher, name};
+use tenfour_ops::pace::Pace;
+use tenfour_ops::refusal::{Refusal, slow_down};
+use tenfour_ops::transient::TransientCheck;
+use tenfour_ops::transfer::SourceError;
 use bytes::Bytes;
 use http_body_util::StreamBody;
 use hyper::HeaderMap;

@@ -1,10 +1,10 @@
 //! What a request says of its body: Content-MD5 and `x-amz-checksum-*`, in headers or announced as a trailer.
 
-use crate::http::errors::{self, Refusal};
-use crate::http::query::Query;
-use crate::ops::checksum::{self, header, name};
-use crate::ops::transient::{Transient, TransientKind};
-use crate::transfer::SourceError;
+use crate::errors::{self, Refusal};
+use crate::query::Query;
+use tenfour_ops::checksum::{self, header, name};
+use tenfour_ops::transient::{Transient, TransientKind};
+use tenfour_ops::transfer::SourceError;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::HeaderMap;

@@ -1,7 +1,7 @@
 //! Memory for the bodies that the library holds whole: XML and JSON. Bounded over all requests, taken when the beginning of a body has
 //! come: who sends nothing holds nothing.
 
-use crate::ops::pace::Shortage;
+use tenfour_ops::pace::Shortage;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_types::Scaled;

@@ -3,10 +3,10 @@
 
 pub mod buffered;
 pub mod chunk_signer;
-pub mod chunked;
+pub(crate) mod chunked;
 pub mod expected;
-pub mod form_file;
+pub(crate) mod form_file;
 pub mod intake;
 pub mod memory;
-pub mod payload;
-pub mod silence;
+pub(crate) mod payload;
+pub(crate) mod silence;

@@ -9,10 +9,10 @@ use super::chunked::{Decoder, FramingError, Step};
 use super::expected::{Expected, trailing_transient, verify_trailer};
 use super::form_file::FileScanner;
 use super::intake::Intake;
-use crate::ops::checksum::{Hashers, name};
-use crate::ops::pace::Pace;
-use crate::ops::transient::TransientCheck;
-use crate::transfer::{Digested, Source, SourceError, Summary};
+use tenfour_ops::checksum::{Hashers, name};
+use tenfour_ops::pace::Pace;
+use tenfour_ops::transient::TransientCheck;
+use tenfour_ops::transfer::{Digested, Source, SourceError, Summary};
 use bytes::Bytes;
 use hyper::body::{Body, Incoming};
 use sha2::{Digest as _, Sha256};
@@ -266,6 +266,7 @@ fn framing_error(error: FramingError) -> SourceError {
     }
 }
 
+#[async_trait::async_trait]
 impl<B> Source for BodySource<B>
 where
     B: Body<Data = Bytes> + Unpin + Send,
@@ -344,9 +345,9 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::server::connection_limiter::ConnectionLimiter;
-    use crate::ops::checksum::header;
-    use crate::ops::transient::TransientKind;
+    use crate::server::connection_limiter::ConnectionLimiter;
+    use tenfour_ops::checksum::header;
+    use tenfour_ops::transient::TransientKind;
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
     use http_body_util::StreamBody;
@@ -426,7 +427,7 @@ mod tests {
         );
         for (kind, bytes) in [("crc32", 4), ("crc32c", 4), ("crc64nvme", 8), ("sha1", 20), ("sha256", 32)] {
             let value = STANDARD.encode(vec![0; bytes]);
-            let name = header(crate::ops::checksum::kind(kind).unwrap());
+            let name = header(tenfour_ops::checksum::kind(kind).unwrap());
             assert_eq!(
                 run(&["hello"], 5, None, &[(name, &value)]).await.unwrap_err(),
                 SourceError::ChecksumMismatch(kind)

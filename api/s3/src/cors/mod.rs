@@ -7,10 +7,10 @@ mod rules;
 
 pub use rules::{DOCUMENT, Rules, check};
 
-use crate::http::errors::{self, Refusal, custom};
-use crate::http::request::host;
-use crate::ops::Backend;
-use crate::ops::users::Refresher;
+use crate::errors::{self, Refusal, custom};
+use crate::request::host;
+use tenfour_ops::Backend;
+use tenfour_ops::users::Refresher;
 use hyper::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD, HeaderName,
     HeaderValue, ORIGIN, VARY,
@@ -37,9 +37,9 @@ const HEADERS_MAX: usize = 100;
 const FRESH_FOR: Duration = Duration::from_secs(1);
 
 /// Answers browsers, by the rules of buckets.
-pub struct Cors<B> {
-    backend: B,
-    refresher: Refresher<B>,
+pub struct Cors {
+    backend: Arc<dyn Backend>,
+    refresher: Refresher,
     refreshed: Mutex<Option<Instant>>,
     domain: Option<String>,
 }
@@ -51,9 +51,9 @@ pub struct Page {
     method: Method,
 }
 
-impl<B: Backend> Cors<B> {
+impl Cors {
     /// Below this domain, hosts name buckets.
-    pub fn new(backend: B, domain: Option<&String>) -> Self {
+    pub fn new(backend: Arc<dyn Backend>, domain: Option<&String>) -> Self {
         let refresher = Refresher::new(backend.clone());
         Self { backend, refresher, refreshed: Mutex::default(), domain: domain.cloned() }
     }

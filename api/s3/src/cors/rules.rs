@@ -1,6 +1,6 @@
 //! The rules: S3's document, checked when it is set, and read once for each version of it.
 
-use crate::http::errors::{self, Refusal};
+use crate::errors::{self, Refusal};
 use hyper::HeaderMap;
 use hyper::header::{
     ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,

@@ -5,12 +5,12 @@ pub mod told;
 use super::headers::{joined, refuse_unsupported};
 use super::subresource::no_subresource;
 use super::{host, normalize};
-use crate::http::errors::{self, s3};
-use crate::http::query::Query;
-use crate::ops::key_uses::KeyUses;
-use crate::ops::requester::{Requester, Visitor, Wants};
-use crate::ops::users::Refresher;
-use crate::ops::{Backend, OpError, actions, facts, reading, upload};
+use crate::errors::{self, s3};
+use crate::query::Query;
+use tenfour_ops::key_uses::KeyUses;
+use tenfour_ops::requester::{Requester, Visitor, Wants};
+use tenfour_ops::users::Refresher;
+use tenfour_ops::{Backend, OpError, actions, facts, reading, upload};
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::{S3ErrorCode, S3Result};
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use tenfour_types::{BucketName, ObjectKey, VersionRef};
 
 /// Makes the decision as far as it can be made before a body is read, and refuses requests for what is not supported. It leaves who asks
 /// ([`Requester`]) and what for ([`Wants`]) among the request's extensions.
-pub struct AccessCheck<B> {
-    backend: B,
-    strangers: Refresher<B>,
-    uses: KeyUses<B>,
+pub struct AccessCheck {
+    backend: Arc<dyn Backend>,
+    strangers: Refresher,
+    uses: KeyUses,
 }
 
 /// What a request is for, beside its bucket.
@@ -32,9 +32,9 @@ struct Target<'a> {
     version: Option<VersionRef>,
 }
 
-impl<B: Backend> AccessCheck<B> {
+impl AccessCheck {
     /// Over a backend's users and buckets.
-    pub fn new(backend: B, uses: KeyUses<B>) -> Self {
+    pub fn new(backend: Arc<dyn Backend>, uses: KeyUses) -> Self {
         Self { strangers: Refresher::new(backend.clone()), backend, uses }
     }
 
@@ -54,16 +54,16 @@ impl<B: Backend> AccessCheck<B> {
     }
 
     async fn decide(&self, wants: Wants, target: &Target<'_>) -> Result<Wants, OpError> {
-        Visitor(&wants).enter(&self.backend).await?;
+        Visitor(&wants).enter(&*self.backend).await?;
         if actions::is_decided_late(target.operation) {
             return Ok(wants);
         }
-        reading::admitted(&self.backend, wants, target.key.as_ref(), target.version).await
+        reading::admitted(&*self.backend, wants, target.key.as_ref(), target.version).await
     }
 }
 
 #[async_trait::async_trait]
-impl<B: Backend> S3Access for AccessCheck<B> {
+impl S3Access for AccessCheck {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let requester = requester(context);
         self.uses.note(&requester, "s3");
@@ -95,7 +95,7 @@ impl<B: Backend> S3Access for AccessCheck<B> {
         };
         let wants = match (key, parameter("uploadId")) {
             (Some(key), Some(id)) if actions::is_of_upload(operation) => {
-                upload::knowing(&self.backend, wants, key, &id).await
+                upload::knowing(&*self.backend, wants, key, &id).await
             }
             _ => wants,
         };

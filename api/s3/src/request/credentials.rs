@@ -5,24 +5,24 @@
 //!
 //! The secret of temporary credentials follows from their access key. It opens nothing without their token ([`super::session`]).
 
-use crate::http::errors::{self, s3};
-use crate::ops::users::Refresher;
-use crate::ops::{Backend, OpError};
-use crate::sessions;
+use crate::errors::{self, s3};
+use tenfour_ops::users::Refresher;
+use tenfour_ops::{Backend, OpError};
+use tenfour_ops::sessions;
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::{S3ErrorCode, S3Result};
 use std::sync::Arc;
 use tenfour_metadata::api::Config;
 
 /// Gives the S3 library the secret keys of users.
-pub struct Users<B> {
-    backend: B,
-    refresher: Refresher<B>,
+pub struct Users {
+    backend: Arc<dyn Backend>,
+    refresher: Refresher,
 }
 
-impl<B: Backend> Users<B> {
+impl Users {
     /// Over a backend's users.
-    pub fn new(backend: B) -> Self {
+    pub fn new(backend: Arc<dyn Backend>) -> Self {
         Self { refresher: Refresher::new(backend.clone()), backend }
     }
 
@@ -43,7 +43,7 @@ fn secret(config: &Config, access_key: &str) -> Option<SecretKey> {
 }
 
 #[async_trait::async_trait]
-impl<B: Backend> S3Auth for Users<B> {
+impl S3Auth for Users {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
         if let Some(secret) = secret(&self.backend.config(), access_key) {
             return Ok(secret);

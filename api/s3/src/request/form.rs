@@ -2,13 +2,13 @@
 //!
 //! s3s would hold the whole file in memory, so it gets a [`placeholder`] to route, and the real form travels in the request's extensions.
 
-use crate::http::body::form_file::FileScanner;
-use crate::http::body::intake::Intake;
-use crate::http::body::payload::FormFile;
-use crate::http::errors::{self, Refusal};
-use crate::http::query::percent_decode;
-use crate::ops::pace::Pace;
-use crate::transfer::SourceError;
+use crate::body::form_file::FileScanner;
+use crate::body::intake::Intake;
+use crate::body::payload::FormFile;
+use crate::errors::{self, Refusal};
+use crate::query::percent_decode;
+use tenfour_ops::pace::Pace;
+use tenfour_ops::transfer::SourceError;
 use http_body_util::BodyExt as _;
 use hyper::Request;
 use hyper::body::{Body as _, Incoming};

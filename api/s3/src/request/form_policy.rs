@@ -2,7 +2,7 @@
 
 use super::form::Fields;
 use super::normalize::dates;
-use crate::http::errors::{self, Refusal};
+use crate::errors::{self, Refusal};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use s3s::S3ErrorCode;

@@ -1,9 +1,9 @@
 //! Headers of requests: which an object keeps, and which ask for what is not there.
 
 pub use super::unsupported::check_headers as refuse_unsupported;
-use crate::http::encoded_words;
-use crate::http::errors::{self, Refusal};
-use crate::ops::headers::{USER, check_size, is_kept};
+use crate::encoded_words;
+use crate::errors::{self, Refusal};
+use tenfour_ops::headers::{USER, check_size, is_kept};
 use hyper::HeaderMap;
 use hyper::header::HeaderName;
 use s3s::S3ErrorCode;
@@ -70,8 +70,8 @@ pub fn asked_acl(headers: &HeaderMap) -> Result<Asked, Refusal> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::query::Query;
-    use crate::http::request::hoisted::take_moved;
+    use crate::query::Query;
+    use crate::request::hoisted::take_moved;
     use hyper::header::HeaderValue;
     use tenfour_types::limits::HEADERS_BYTES_MAX;
 

@@ -4,9 +4,9 @@
 
 use super::headers::joined;
 use super::signature::SignatureKind;
-use crate::http::errors::{self, Refusal};
-use crate::http::query::Query;
-use crate::ops::headers::is_kept;
+use crate::errors::{self, Refusal};
+use crate::query::Query;
+use tenfour_ops::headers::is_kept;
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method};
 use s3s::S3ErrorCode;

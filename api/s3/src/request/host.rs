@@ -5,12 +5,13 @@
 //! the list of all buckets for that of its objects, and its object's deletion would be that of a bucket. So a request whose host begins with
 //! the name of a bucket is refused there ([`Misaddressed`]).
 
+use std::sync::Arc;
 use super::signature::Rules;
-use crate::http::errors::{self, Refusal, s3};
-use crate::http::query::{Query, percent_decode};
-use crate::ops::Backend;
-use crate::ops::requester::Requester;
-use crate::ops::users::Refresher;
+use crate::errors::{self, Refusal, s3};
+use crate::query::{Query, percent_decode};
+use tenfour_ops::Backend;
+use tenfour_ops::requester::Requester;
+use tenfour_ops::users::Refresher;
 use hyper::http::request::Parts;
 use hyper::http::{Extensions, Uri};
 use hyper::{HeaderMap, Method, header};
@@ -186,16 +187,16 @@ impl Named {
 /// Refuses requests that mean a bucket by their host's name where nobody said that it may stand there.
 ///
 /// Who sent one is verified first, and what was signed is read as it was meant: a wrong signature is answered as everywhere.
-pub struct Misaddressed<B> {
-    buckets: Buckets<B>,
-    refresher: Refresher<B>,
+pub struct Misaddressed {
+    buckets: Buckets,
+    refresher: Refresher,
     /// Answers them.
     pub service: S3Service,
 }
 
-impl<B: Backend> Misaddressed<B> {
+impl Misaddressed {
     /// `builder` knows how signatures are verified.
-    pub fn new(backend: B, domain: Option<&String>, mut builder: S3ServiceBuilder) -> Self {
+    pub fn new(backend: Arc<dyn Backend>, domain: Option<&String>, mut builder: S3ServiceBuilder) -> Self {
         let refresher = Refresher::new(backend.clone());
         let buckets = Buckets { backend, domain: domain.cloned() };
         builder.set_host(buckets.clone());
@@ -235,19 +236,19 @@ fn is_about_buckets(parts: &Parts) -> bool {
 
 /// The buckets that hosts may begin with, and the domain below which that is right.
 #[derive(Clone)]
-struct Buckets<B> {
-    backend: B,
+struct Buckets {
+    backend: Arc<dyn Backend>,
     domain: Option<String>,
 }
 
-impl<B: Backend> Buckets<B> {
+impl Buckets {
     fn named(&self, host: &str) -> Option<Named> {
         Named::find(host, self.domain.as_deref(), &self.backend.config())
     }
 }
 
 /// Tells the library which bucket is meant: signatures of version 2 cover it.
-impl<B: Backend> S3Host for Buckets<B> {
+impl S3Host for Buckets {
     fn parse_host_header<'a>(&'a self, host: &'a str) -> S3Result<VirtualHost<'a>> {
         let known = VirtualHost::new(host);
         Ok(match self.named(host) {
@@ -259,7 +260,7 @@ impl<B: Backend> S3Host for Buckets<B> {
 
 /// Refuses whatever was asked.
 #[async_trait::async_trait]
-impl<B: Backend> S3Route for Buckets<B> {
+impl S3Route for Buckets {
     fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
         true
     }

@@ -1,13 +1,13 @@
 //! Temporary credentials: the token that comes with a request.
 //!
 //! What it says is left among the request's extensions. Whether the request was signed with the session's keys is found out later, and
-//! [`Requester::within`](crate::ops::requester::Requester::within) takes the session of who signed, and no other.
+//! [`Requester::within`](tenfour_ops::requester::Requester::within) takes the session of who signed, and no other.
 
 use super::signature::signed_by;
-use crate::http::errors::{self, Refusal};
-use crate::http::query::Query;
-use crate::ops::{Backend, now_ms};
-use crate::sessions::{self, TokenError};
+use crate::errors::{self, Refusal};
+use crate::query::Query;
+use tenfour_ops::{Backend, now_ms};
+use tenfour_ops::sessions::{self, TokenError};
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use s3s::S3ErrorCode;
@@ -20,7 +20,7 @@ const TOKEN: HeaderName = HeaderName::from_static("x-amz-security-token");
 const TOKEN_V4: &str = "X-Amz-Security-Token";
 
 /// Verifies the token of a request that has one, and leaves what it says among the request's extensions.
-pub fn admit<B: Backend>(parts: &mut Parts, backend: &B) -> Result<(), Refusal> {
+pub fn admit(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Refusal> {
     // One that is malformed is refused by who reads it next.
     let Some(query) = Query::parse(parts.uri.query()) else { return Ok(()) };
     let in_header = parts.headers.get(&TOKEN).map(|value| value.to_str().unwrap_or_default().to_owned());
@@ -51,7 +51,7 @@ pub fn admit<B: Backend>(parts: &mut Parts, backend: &B) -> Result<(), Refusal> 
 }
 
 /// The session of a token that came with an access key.
-pub fn open<B: Backend>(token: &str, access_key: &str, backend: &B) -> Result<Arc<Session>, Refusal> {
+pub fn open(token: &str, access_key: &str, backend: &dyn Backend) -> Result<Arc<Session>, Refusal> {
     sessions::session(&backend.config(), token, access_key, now_ms() / 1000).map(Arc::new).map_err(refusal)
 }
 

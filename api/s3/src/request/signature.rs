@@ -3,8 +3,8 @@
 //! Nothing is verified here: the library does that. What it would let through is refused here.
 
 use super::normalize::dates;
-use crate::http::errors::{self, Refusal};
-use crate::http::query::Query;
+use crate::errors::{self, Refusal};
+use crate::query::Query;
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Uri, header};
@@ -452,7 +452,7 @@ mod tests {
             admit(&mut presigned.clone(), &rules(SigV2::Presigned)).unwrap().signature,
             SignatureKind::PresignedV2
         );
-        let now = crate::http::response::headers::http_date(crate::ops::now_ms());
+        let now = crate::response::headers::http_date(tenfour_ops::now_ms());
         let dated = |date: &str| parts("GET", "/b/k", &[("authorization", "AWS AK:sig"), ("date", date)]);
         assert_eq!(refused(&dated(&now), SigV2::Presigned), "InvalidRequest");
         assert_eq!(admit(&mut dated(&now), &rules(SigV2::On)).unwrap().signature, SignatureKind::HeaderV2);

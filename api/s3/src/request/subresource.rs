@@ -3,8 +3,8 @@
 //! Like S3, the gateway ignores unknown parameters. But s3s routes a request with a subresource that it does not know to the object or
 //! bucket itself: deleting an annotation would delete the object.
 
-use crate::http::errors;
-use crate::http::query::Query;
+use crate::errors;
+use crate::query::Query;
 use s3s::S3ErrorCode;
 
 /// All subresources in botocore's model of S3. `gateway/tests/s3_model.py` checks that none is missing.

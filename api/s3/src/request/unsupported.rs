@@ -3,9 +3,9 @@
 //! s3s skips what it does not know, so without these tables such a request would succeed without the protection that it asked for.
 //! `gateway/tests/s3_model.py` checks them against botocore's model of S3.
 
-use crate::http::errors::{Refusal, not_implemented};
-use crate::ops::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL};
-use crate::ops::encryption::asked::{BUCKET_KEY, CONTEXT, KEY_ID, OWN};
+use crate::errors::{Refusal, not_implemented};
+use tenfour_ops::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL};
+use tenfour_ops::encryption::asked::{BUCKET_KEY, CONTEXT, KEY_ID, OWN};
 use hyper::header::{IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use hyper::{HeaderMap, Method};
 

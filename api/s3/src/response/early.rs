@@ -57,8 +57,8 @@ fn late(answer: &HttpResponse) -> Bytes {
 mod tests {
     use super::super::xml::declare_once;
     use super::*;
-    use crate::http::errors::s3;
-    use crate::ops::OpError;
+    use crate::errors::s3;
+    use tenfour_ops::OpError;
     use http_body_util::BodyExt as _;
     use hyper::Request;
     use s3s::dto::{CopyObjectInput, CopyObjectOutput, CopyObjectResult};

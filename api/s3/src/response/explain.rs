@@ -1,9 +1,9 @@
 //! Adds the fields of S3's error responses that s3s leaves out.
 
 use super::xml::repeated;
-use crate::http::errors::REGION;
-use crate::http::query::{Query, percent_decode};
-use crate::http::request::host;
+use crate::errors::REGION;
+use crate::query::{Query, percent_decode};
+use crate::request::host;
 use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, HOST, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Uri};

@@ -1,14 +1,14 @@
 //! Headers of answers: what is known of an object, and what carried its bytes.
 
-use crate::http::body::expected::print;
-use crate::http::encoded_words;
-use crate::keys::CustomerKey;
-use crate::ops::attributes;
-use crate::ops::checksum::header as checksum_header;
-pub use crate::ops::dates::{date, http_date};
-use crate::ops::encryption::told;
-use crate::ops::headers::USER;
-use crate::transport::Transports;
+use crate::body::expected::print;
+use crate::encoded_words;
+use tenfour_kms::CustomerKey;
+use tenfour_ops::attributes;
+use tenfour_ops::checksum::header as checksum_header;
+pub use tenfour_ops::dates::{date, http_date};
+use tenfour_ops::encryption::told;
+use tenfour_ops::headers::USER;
+use tenfour_ops::transport::Transports;
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 use tenfour_types::{Attributes, Manifest, VersionId};

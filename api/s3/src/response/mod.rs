@@ -1,9 +1,9 @@
 //! What answers carry: headers, and the bodies that the S3 library does not write as S3 does.
 
-pub mod early;
+pub(crate) mod early;
 mod explain;
-pub mod headers;
-pub mod posted;
+pub(crate) mod headers;
+pub(crate) mod posted;
 pub mod xml;
 
 pub use explain::RequestSummary;

@@ -1,7 +1,7 @@
 //! The response to a browser form, as its `success_action_*` fields ask for it.
 
 use super::xml::DECLARATION;
-use crate::http::query::percent_encode;
+use crate::query::percent_encode;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, ETAG, HeaderValue, LOCATION};
 use s3s::dto::PostResponse;

@@ -160,8 +160,8 @@ pub fn declare_once(response: &mut HttpResponse) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::errors::s3;
-    use crate::ops::OpError;
+    use crate::errors::s3;
+    use tenfour_ops::OpError;
     use hyper::Request;
     use s3s::dto::{CompleteMultipartUploadInput, CompleteMultipartUploadOutput};
     use s3s::service::S3ServiceBuilder;

@@ -4,6 +4,7 @@
 //! finish, for a bounded time. When an answer was sent before the request's body was read, the connection is closed only after the
 //! client had time to read the answer: closing at once would reset it.
 
+use futures::future::BoxFuture;
 use super::connection_limiter::{Answer, ConnectionLimiter, ConnectionPermit};
 use super::entrance::{ACCEPT_PAUSE, Entrance, ServeError};
 use super::handler::Handler;
@@ -11,10 +12,11 @@ use super::seen::Peer;
 use super::socket::{Socket, encryption, linger};
 use super::spelling;
 use super::tls::secured;
-use crate::http::HttpConfig;
-use crate::ops::Backend;
-use crate::ops::pace::Shortage;
-use crate::rdma::token::Tokens;
+use crate::HttpConfig;
+use crate::routes::RouteProvider;
+use tenfour_ops::Backend;
+use tenfour_ops::pace::Shortage;
+use tenfour_api_rdma::token::Tokens;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
@@ -45,9 +47,9 @@ const PERMIT_WITHIN: Duration = Duration::from_secs(2);
 const NEXT_PERMIT_WITHIN: Duration = Duration::from_millis(200);
 
 /// A socket that listens for S3 clients.
-pub struct Server<B> {
+pub struct Server {
     entrance: Entrance,
-    handler: Arc<Handler<B>>,
+    handler: Arc<Handler>,
     shortage: Shortage,
     config: HttpConfig,
 }
@@ -72,15 +74,15 @@ impl Terms {
     }
 }
 
-impl<B: Backend> Server<B> {
+impl Server {
     /// Listens; nobody is answered before [`Server::run`].
-    pub async fn bind(backend: B, config: HttpConfig) -> Result<Self, ServeError> {
-        Self::at(Entrance::open(&config).await?, backend, config)
+    pub async fn bind(backend: Arc<dyn Backend>, config: HttpConfig, routes: &dyn RouteProvider) -> Result<Self, ServeError> {
+        Self::at(Entrance::open(&config).await?, backend, config, routes)
     }
 
     /// The same, with a socket that listens already.
-    pub fn at(entrance: Entrance, backend: B, config: HttpConfig) -> Result<Self, ServeError> {
-        let handler = Arc::new(Handler::new(backend, &config)?);
+    pub fn at(entrance: Entrance, backend: Arc<dyn Backend>, config: HttpConfig, routes: &dyn RouteProvider) -> Result<Self, ServeError> {
+        let handler = Arc::new(Handler::new(backend, &config, routes)?);
         Ok(Self { entrance, handler, shortage: Shortage::default(), config })
     }
 
@@ -101,7 +103,17 @@ impl<B: Backend> Server<B> {
 
     /// Answers until `shutdown` resolves, and then lets the requests that run finish. Connections are refused last: whoever comes meanwhile has
     /// one request.
-    pub async fn run(self, shutdown: impl Future<Output = ()> + Send) {
+    pub fn run(self, shutdown: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
+        self.run_boxed(Box::pin(shutdown))
+    }
+
+    /// Boxed and not generic, so that the server is compiled in this crate and not in its callers.
+    #[inline(never)]
+    fn run_boxed(self, shutdown: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        Box::pin(self.run_until(shutdown))
+    }
+
+    async fn run_until(self, shutdown: BoxFuture<'static, ()>) {
         let (ended, end) = oneshot::channel::<()>();
         let handler = self.handler.clone();
         let logs = handler.store_logs(self.config.bucket_logs_every, async { drop(end.await) });
@@ -185,11 +197,11 @@ impl<B: Backend> Server<B> {
     }
 }
 
-async fn serve<B: Backend>(
+async fn serve(
     socket: Socket,
     peer: Arc<Peer>,
     permit: Arc<ConnectionPermit>,
-    handler: Arc<Handler<B>>,
+    handler: Arc<Handler>,
     keep_alive: bool,
     mut stopped: watch::Receiver<bool>,
 ) {

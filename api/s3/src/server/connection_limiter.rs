@@ -2,8 +2,8 @@
 //! whose client fell silent in the middle of what it sends.
 
 use super::watch::Watch;
-use crate::http::body::intake::Intake;
-use crate::http::body::silence::{BySilence, SilentSenders, SilentSince};
+use crate::body::intake::Intake;
+use crate::body::silence::{BySilence, SilentSenders, SilentSince};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;

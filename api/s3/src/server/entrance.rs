@@ -5,8 +5,8 @@
 
 use super::readiness::{HEALTH_PATH, not_ready, ready};
 use super::tls::{Tls, TlsError, secured};
-use crate::http::HttpConfig;
-use crate::http::request::host::DomainError;
+use crate::HttpConfig;
+use crate::request::host::DomainError;
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;

@@ -5,35 +5,34 @@ use super::proxies::Proxies;
 use super::readiness::{HEALTH_PATH, READY_PATH, not_ready, ready};
 use super::seen::{Logs, Peer};
 use super::watch::{Figures, Watch};
-use crate::audit::UNLOGGED;
-use crate::audit::buckets::deliver;
-use crate::http::HttpConfig;
-use crate::http::api::Api;
-use crate::http::body::buffered::{self, Limits, Slot};
-use crate::http::body::chunk_signer::Seed;
-use crate::http::body::expected::Expected;
-use crate::http::body::intake::Intake;
-use crate::http::body::memory::MemoryBudget;
-use crate::http::body::payload::RawBody;
-use crate::http::console::{self, Console};
-use crate::http::cors::Cors;
-use crate::http::errors::{self, Refusal, s3};
-use crate::http::request::credentials::Users;
-use crate::http::request::guard::{self, Admitted, XML_TAGS_MAX};
-use crate::http::request::host::{self, DomainError, Misaddressed};
-use crate::http::request::normalize::{self, Normalized, document};
-use crate::http::request::signature::{self, HeaderV4, Rules, SignatureKind};
-use crate::http::request::{form, form_signature, session};
-use crate::http::response::headers::TRANSPORT;
-use crate::http::response::{self, RequestSummary, early};
-use crate::http::service::Operations;
-use crate::http::service::rdma_control::{AnyName, Control};
-use crate::ops::Backend;
-use crate::ops::key_uses::KeyUses;
-use crate::ops::refusal::slow_down;
-use crate::ops::requester::Arrival;
-use crate::rdma::token::Tokens;
-use crate::trace;
+use tenfour_ops::audit::UNLOGGED;
+use tenfour_ops::audit::buckets::deliver;
+use crate::HttpConfig;
+use crate::body::buffered::{self, Limits, Slot};
+use crate::body::chunk_signer::Seed;
+use crate::body::expected::Expected;
+use crate::body::intake::Intake;
+use crate::body::memory::MemoryBudget;
+use crate::body::payload::RawBody;
+use crate::routes::{ApiRoutes, ConsoleRoutes, RouteProvider};
+use crate::cors::Cors;
+use crate::errors::{self, Refusal, s3};
+use crate::request::credentials::Users;
+use crate::request::guard::{self, Admitted, XML_TAGS_MAX};
+use crate::request::host::{self, DomainError, Misaddressed};
+use crate::request::normalize::{self, Normalized, document};
+use crate::request::signature::{self, HeaderV4, Rules, SignatureKind};
+use crate::request::{form, form_signature, session};
+use crate::response::headers::TRANSPORT;
+use crate::response::{self, RequestSummary, early};
+use crate::service::Operations;
+use crate::service::rdma_control::{AnyName, Control};
+use tenfour_ops::Backend;
+use tenfour_ops::key_uses::KeyUses;
+use tenfour_ops::refusal::slow_down;
+use tenfour_ops::requester::Arrival;
+use tenfour_api_rdma::token::Tokens;
+use tenfour_ops::trace;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, EXPECT, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
@@ -65,19 +64,19 @@ const HOST_ID: HeaderName = HeaderName::from_static("x-amz-id-2");
 const SERVER: HeaderName = HeaderName::from_static("server");
 
 /// Answers requests.
-pub struct Handler<B> {
+pub struct Handler {
     service: S3Service,
     /// For control requests.
     control: S3Service,
     /// Only verifies signatures.
     verifier: S3Service,
     /// For requests whose host names a bucket where no domain is configured for that.
-    misaddressed: Misaddressed<B>,
-    users: Users<B>,
-    api: Api<B>,
-    cors: Cors<B>,
+    misaddressed: Misaddressed,
+    users: Users,
+    api: Box<dyn ApiRoutes>,
+    cors: Cors,
     /// Where this is its listener.
-    console: Option<Console>,
+    console: Option<Box<dyn ConsoleRoutes>>,
     logs: Logs,
     figures: Figures,
     tokens: Arc<Tokens>,
@@ -87,12 +86,12 @@ pub struct Handler<B> {
     form_senders: Arc<UnauthenticatedPeers>,
     documents: MemoryBudget,
     ids: AtomicU64,
-    backend: B,
+    backend: Arc<dyn Backend>,
 }
 
-impl<B: Backend> Handler<B> {
+impl Handler {
     /// Over a backend.
-    pub fn new(backend: B, config: &HttpConfig) -> Result<Self, DomainError> {
+    pub fn new(backend: Arc<dyn Backend>, config: &HttpConfig, routes: &dyn RouteProvider) -> Result<Self, DomainError> {
         let limits = library::limits();
         let rules = Rules {
             region: config.region.clone(),
@@ -120,9 +119,9 @@ impl<B: Backend> Handler<B> {
             verifier: verifier.build(),
             misaddressed,
             users: Users::new(backend.clone()),
-            api: Api::new(uses, config),
+            api: routes.api(uses, config),
             cors: Cors::new(backend.clone(), rules.domain.as_ref()),
-            console: config.console.as_ref().map(|console| Console::new(console, config)),
+            console: routes.console(config),
             logs: Logs { audit: config.audit.clone(), buckets: config.audit.bucket_logs() },
             figures: Figures { requests: config.requests.clone(), tracer: config.tracer.clone() },
             tokens,
@@ -143,7 +142,7 @@ impl<B: Backend> Handler<B> {
 
     /// Stores the logs of buckets every so often, until `end` resolves, and then what is left.
     pub async fn store_logs(&self, every: Duration, end: impl Future<Output = ()>) {
-        let (backend, logs, region) = (&self.backend, &self.logs.buckets, &self.rules.region);
+        let (backend, logs, region) = (&*self.backend, &self.logs.buckets, &self.rules.region);
         let is_ending = Notify::new();
         let mut delivering = pin!(deliver(backend, logs, region, every, &is_ending));
         tokio::select! {
@@ -184,7 +183,7 @@ impl<B: Backend> Handler<B> {
         let arrival = arrival.at(&self.rules.region, peer.tls.as_ref().map(|(version, _)| *version));
         let context = (&*self.backend.config(), self.rules.domain.as_deref());
         if let Some(console) = &self.console
-            && let Some(page) = console.page(&parts, client.is_tls).await
+            && let Some(page) = console.handle(&parts, client.is_tls).await
         {
             return Ok((page, None));
         }
@@ -238,8 +237,8 @@ impl<B: Backend> Handler<B> {
             headers.insert(errors::REGION, region);
         }
         headers.insert(SERVER, HeaderValue::from_static("tenfour"));
-        if self.console.is_some() {
-            console::confine(headers);
+        if let Some(console) = &self.console {
+            console.sandbox(headers);
         }
         let transport = headers.entry(TRANSPORT).or_insert(HeaderValue::from_static("http")).to_str();
         let transport = transport.unwrap_or_default();
@@ -258,9 +257,9 @@ impl<B: Backend> Handler<B> {
         body: Incoming,
         intake: &Intake,
     ) -> Result<HttpResponse, HttpError> {
-        if Api::<B>::is_call(&parts, &self.rules) {
+        if self.api.matches(&parts, &self.rules) {
             parts.extensions.insert(intake.clone());
-            return Box::pin(self.api.answer(parts, body)).await.or_else(refuse);
+            return self.api.handle(parts, body).await.or_else(refuse);
         }
         if parts.method == Method::OPTIONS {
             return Box::pin(self.cors.preflight(&parts)).await.or_else(refuse);
@@ -279,7 +278,7 @@ impl<B: Backend> Handler<B> {
             None => self.misaddressed.rules(parts, &self.rules).await?,
         };
         let rules = meant.as_ref().unwrap_or(&self.rules);
-        session::admit(parts, &self.backend)?;
+        session::admit(parts, &*self.backend)?;
         let admitted = guard::admit(parts, rules)?;
         let is_control = guard::is_control(parts, rules);
         if !is_control {
@@ -326,7 +325,7 @@ impl<B: Backend> Handler<B> {
         let upload = sender.stays_for(form::receive(body, intake, &sender)).await.ok_or_else(slow_down)??;
         let requester = form_signature::verify(&upload.fields, &self.users, &self.rules).await?;
         if let Some(token) = upload.fields.get("x-amz-security-token").filter(|token| !token.is_empty()) {
-            parts.extensions.insert(session::open(token, &requester.access_key, &self.backend)?);
+            parts.extensions.insert(session::open(token, &requester.access_key, &*self.backend)?);
         }
         parts.extensions.insert(requester);
         Ok(form::placeholder(parts, upload))

@@ -1,13 +1,12 @@
 //! How the S3 library is set up: its limits, and whom it asks who signed a request and whether he may.
 
-use crate::http::request::auth::AccessCheck;
-use crate::http::request::credentials::Users;
-use crate::http::request::host::Below;
-use crate::http::request::normalize::document;
-use crate::http::request::signature::CLOCK_SKEW_MAX_SECONDS;
-use crate::http::service::Operations;
-use crate::ops::Backend;
-use crate::ops::key_uses::KeyUses;
+use crate::request::auth::AccessCheck;
+use crate::request::credentials::Users;
+use crate::request::host::Below;
+use crate::request::normalize::document;
+use crate::request::signature::CLOCK_SKEW_MAX_SECONDS;
+use crate::service::Operations;
+use tenfour_ops::key_uses::KeyUses;
 use hyper::http::Extensions;
 use hyper::{HeaderMap, Method, Uri};
 use s3s::config::{S3Config, StaticConfigProvider};
@@ -25,9 +24,9 @@ pub fn limits() -> Arc<S3Config> {
 }
 
 /// Over these operations. Below the domain, hosts name buckets.
-pub fn builder<B: Backend>(
-    uses: &KeyUses<B>,
-    operations: &Operations<B>,
+pub fn builder(
+    uses: &KeyUses,
+    operations: &Operations,
     limits: &Arc<S3Config>,
     domain: Option<&String>,
 ) -> S3ServiceBuilder {

@@ -1,14 +1,14 @@
 //! What is seen of a request and its answer, for the audit log and the logs of buckets: written when the last byte of the answer has gone, or when
 //! the client has.
 
-use crate::audit::buckets::{self, BucketLog, BucketLogs};
-use crate::audit::{AuditLog, Record};
-use crate::http::body::intake::Intake;
-use crate::http::query::percent_decode;
-use crate::http::request::host;
-use crate::http::response::headers::TRANSPORT;
-use crate::ops::now_ms;
-use crate::ops::requester::Arrival;
+use tenfour_ops::audit::buckets::{self, BucketLog, BucketLogs};
+use tenfour_ops::audit::{AuditLog, Record};
+use crate::body::intake::Intake;
+use crate::query::percent_decode;
+use crate::request::host;
+use crate::response::headers::TRANSPORT;
+use tenfour_ops::now_ms;
+use tenfour_ops::requester::Arrival;
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, HOST, HeaderValue, REFERER, USER_AGENT};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Uri, Version};

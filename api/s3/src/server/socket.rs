@@ -3,7 +3,7 @@
 //!
 //! Only time during which a write waited for the peer counts.
 
-use crate::ops::pace::Shortage;
+use tenfour_ops::pace::Shortage;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

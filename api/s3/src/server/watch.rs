@@ -1,13 +1,13 @@
 //! A request from its head to the last byte of its answer: always counted, and told to the logs and to the trace that want to know of it.
 
 use super::seen::{Seen, code_of};
-use crate::counters::{BucketCounters, Carrier, Ended, Operation, Place, Requests, SlowRequest};
-use crate::http::body::intake::Intake;
-use crate::http::request::host;
-use crate::http::request::signature::Rules;
-use crate::http::response::headers::TRANSPORT;
-use crate::ops::now_ms;
-use crate::trace::{self, Finished, Parent, TRACEPARENT, Trace, Tracer};
+use tenfour_ops::counters::{BucketCounters, Carrier, Ended, Operation, Place, Requests, SlowRequest};
+use crate::body::intake::Intake;
+use crate::request::host;
+use crate::request::signature::Rules;
+use crate::response::headers::TRANSPORT;
+use tenfour_ops::now_ms;
+use tenfour_ops::trace::{self, Finished, Parent, TRACEPARENT, Trace, Tracer};
 use hyper::Method;
 use hyper::header::CONTENT_LENGTH;
 use hyper::http::request::Parts;

@@ -2,13 +2,13 @@
 
 use super::operations::{Operations, owner, wants};
 use super::translate;
-use crate::acls::{ACL, of_bucket, of_object};
-use crate::http::errors::{self, Refusal, custom, s3};
-use crate::http::request::headers::asked_acl;
-use crate::ops::reading::open;
-use crate::ops::requester::Wants;
-use crate::ops::{Backend, acls, amend, buckets};
-use crate::transfer::{Authorise as _, Wanted};
+use tenfour_ops::stored_acls::{ACL, of_bucket, of_object};
+use crate::errors::{self, Refusal, custom, s3};
+use crate::request::headers::asked_acl;
+use tenfour_ops::reading::open;
+use tenfour_ops::requester::Wants;
+use tenfour_ops::{acls, amend, buckets};
+use tenfour_ops::transfer::{Authorise as _, Wanted};
 use hyper::HeaderMap;
 use s3s::dto::{
     self, AccessControlPolicy, GetBucketAclInput, GetBucketAclOutput, GetObjectAclInput, GetObjectAclOutput,
@@ -22,7 +22,7 @@ use tenfour_metadata::api::cluster::BucketChange;
 use tenfour_metadata::api::index::AttributeChange;
 use tenfour_types::Headers;
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     pub(super) async fn on_get_bucket_acl(
         &self,
         request: S3Request<GetBucketAclInput>,
@@ -41,10 +41,10 @@ impl<B: Backend> Operations<B> {
     ) -> S3Result<S3Response<PutBucketAclOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
         let (asked, named) = asked(&request.headers, request.input.access_control_policy).map_err(s3)?;
-        let list = acls::for_bucket(&self.backend, &wants, &asked).await.map_err(s3)?;
+        let list = acls::for_bucket(&*self.backend, &wants, &asked).await.map_err(s3)?;
         stays(named.as_deref(), &list).map_err(s3)?;
         let change = BucketChange::Document { name: ACL.to_owned(), text: list.to_text() };
-        buckets::change(&self.backend, &wants, change).await.map_err(s3)?;
+        buckets::change(&*self.backend, &wants, change).await.map_err(s3)?;
         Ok(S3Response::new(PutBucketAclOutput::default()))
     }
 
@@ -55,8 +55,8 @@ impl<B: Backend> Operations<B> {
         let wants = wants(&request, &request.input.bucket)?;
         let key = translate::key(&request.input.key).map_err(s3)?;
         let version = translate::version(request.input.version_id.as_deref()).map_err(s3)?;
-        let reading = open(&self.backend, &wants, &key, version, Wanted::Head).await.map_err(s3)?;
-        let bucket = wants.bucket_now(&self.backend).await.map_err(s3)?;
+        let reading = open(&*self.backend, &wants, &key, version, Wanted::Head).await.map_err(s3)?;
+        let bucket = wants.bucket_now(&*self.backend).await.map_err(s3)?;
         let settings = self.backend.config().settings_of(bucket.id);
         let (owner, grants) = self.told(&of_object(&bucket, &settings, &reading.attributes));
         Ok(S3Response::new(GetObjectAclOutput {
@@ -74,11 +74,11 @@ impl<B: Backend> Operations<B> {
         let key = translate::key(&request.input.key).map_err(s3)?;
         let version = translate::version(request.input.version_id.as_deref()).map_err(s3)?;
         let (asked, named) = asked(&request.headers, request.input.access_control_policy).map_err(s3)?;
-        let reading = open(&self.backend, &wants, &key, version, Wanted::Head).await.map_err(s3)?;
-        let list = acls::for_object(&self.backend, &wants, &asked, &reading.attributes).await.map_err(s3)?;
+        let reading = open(&*self.backend, &wants, &key, version, Wanted::Head).await.map_err(s3)?;
+        let list = acls::for_object(&*self.backend, &wants, &asked, &reading.attributes).await.map_err(s3)?;
         stays(named.as_deref(), &list).map_err(s3)?;
         let change = AttributeChange::Grants(list.to_text());
-        amend::version(&self.backend, &wants, &key, version, change).await.map_err(s3)?;
+        amend::version(&*self.backend, &wants, &key, version, change).await.map_err(s3)?;
         Ok(S3Response::new(PutObjectAclOutput::default()))
     }
 
@@ -90,7 +90,7 @@ impl<B: Backend> Operations<B> {
         headers: &mut Headers,
     ) -> S3Result<()> {
         let asked = asked_acl(sent).map_err(s3)?;
-        acls::admit(&self.backend, wants, &asked, headers).await.map_err(s3)
+        acls::admit(&*self.backend, wants, &asked, headers).await.map_err(s3)
     }
 
     /// A list as answers have it: its owner, and its grants.

@@ -2,14 +2,14 @@
 
 use super::operations::{Operations, header, wants};
 use super::translate::{self, ChecksumFields, etag, timestamp};
-use crate::http::errors::{self, s3};
-use crate::http::response::xml::BareETag;
-use crate::ops::attributes::STANDARD;
-use crate::ops::encryption::{Sought, unlock};
-use crate::ops::reading::open;
-use crate::ops::requester::Wants;
-use crate::ops::{Backend, reading};
-use crate::transfer::{Reading, Wanted};
+use crate::errors::{self, s3};
+use crate::response::xml::BareETag;
+use tenfour_ops::attributes::STANDARD;
+use tenfour_ops::encryption::{Sought, unlock};
+use tenfour_ops::reading::open;
+use tenfour_ops::requester::Wants;
+use tenfour_ops::{reading};
+use tenfour_ops::transfer::{Reading, Wanted};
 use s3s::dto::{
     Checksum, GetObjectAttributesInput, GetObjectAttributesOutput, GetObjectAttributesParts,
     ObjectAttributes, ObjectPart, StorageClass,
@@ -33,7 +33,7 @@ struct PartsAsked {
     most: u32,
 }
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     pub(super) async fn on_get_object_attributes(
         &self,
         request: S3Request<GetObjectAttributesInput>,
@@ -49,11 +49,11 @@ impl<B: Backend> Operations<B> {
             most: translate::most(input.max_parts, "max-parts").map_err(s3)?,
         };
         let customer = self.key_to_read(&request)?;
-        let mut reading = open(&self.backend, &wants, &key, version, Wanted::Head).await.map_err(s3)?;
+        let mut reading = open(&*self.backend, &wants, &key, version, Wanted::Head).await.map_err(s3)?;
         // Parts are told with their checksums.
         let has_checksums = has(ObjectAttributes::CHECKSUM) || has(ObjectAttributes::OBJECT_PARTS);
         let sought = if has_checksums { Sought::Checksums } else { Sought::Description };
-        unlock(&self.backend, &wants, &mut reading, customer.as_ref(), sought).await.map_err(s3)?;
+        unlock(&*self.backend, &wants, &mut reading, customer.as_ref(), sought).await.map_err(s3)?;
         let Reading { manifest, attributes, version_id, parts, .. } = reading;
         let object_parts = match parts.filter(|_| has(ObjectAttributes::OBJECT_PARTS)) {
             Some(total) => {
@@ -85,7 +85,7 @@ impl<B: Backend> Operations<B> {
         total: u32,
         PartsAsked { after, most }: PartsAsked,
     ) -> S3Result<GetObjectAttributesParts> {
-        let page = reading::parts(&self.backend, wants, key, (manifest.version, id), after, most);
+        let page = reading::parts(&*self.backend, wants, key, (manifest.version, id), after, most);
         let page = page.await.map_err(s3)?;
         let last = page.parts.last().map_or(after, |part| part.number);
         let parts = page.parts.iter().map(|part| {

@@ -6,15 +6,15 @@ use super::ownership::named_ownership;
 use super::settings::parsed;
 use super::tagging::{TAGGING, bucket_tags, tags};
 use super::translate::timestamp;
-use crate::http::errors::{self, Refusal, s3};
-use crate::http::request::auth::bucket_name;
-use crate::http::request::headers::{asked_acl, refuse_unsupported};
-use crate::http::request::host::leaves_host;
-use crate::http::request::normalize::document::BucketTags;
-use crate::ops::attributes::BUCKET_TAGS_MAX;
-use crate::ops::facts::{self, Fact};
-use crate::ops::requester::Wants;
-use crate::ops::{Backend, OpError, acls, buckets};
+use crate::errors::{self, Refusal, s3};
+use crate::request::auth::bucket_name;
+use crate::request::headers::{asked_acl, refuse_unsupported};
+use crate::request::host::leaves_host;
+use crate::request::normalize::document::BucketTags;
+use tenfour_ops::attributes::BUCKET_TAGS_MAX;
+use tenfour_ops::facts::{self, Fact};
+use tenfour_ops::requester::Wants;
+use tenfour_ops::{OpError, acls, buckets};
 use hyper::HeaderMap;
 use s3s::dto::{
     Bucket, BucketLocationConstraint, CreateBucketInput, CreateBucketOutput, DeleteBucketInput,
@@ -61,12 +61,12 @@ fn condition_keys(request: &S3Request<CreateBucketInput>) -> Result<Vec<Fact>, R
     Ok(keys)
 }
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     pub(super) async fn on_list_buckets(
         &self,
         request: S3Request<ListBucketsInput>,
     ) -> S3Result<S3Response<ListBucketsOutput>> {
-        let (user, all) = buckets::list(&self.backend, &requester(&request)?).await.map_err(s3)?;
+        let (user, all) = buckets::list(&*self.backend, &requester(&request)?).await.map_err(s3)?;
         let input = request.input;
         let prefix = input.prefix.clone().unwrap_or_default();
         let after = input.continuation_token.unwrap_or_default();
@@ -119,13 +119,13 @@ impl<B: Backend> Operations<B> {
         let who = requester(&request)?.knowing(condition_keys(&request).map_err(s3)?);
         let asked = asked_acl(&request.headers).map_err(s3)?;
         let ownership = named_ownership(header(&request, "x-amz-object-ownership")).map_err(s3)?;
-        let begun = acls::begin(&self.backend, (&who, &name), ownership, &asked, &mut settings).await;
+        let begun = acls::begin(&*self.backend, (&who, &name), ownership, &asked, &mut settings).await;
         begun.map_err(s3)?;
         if settings.documents.contains_key(TAGGING) {
             let config = self.backend.refresh_config().await.map_err(s3)?;
             who.may(&config, "s3:TagResource", &format!("arn:aws:s3:::{name}")).map_err(s3)?;
         }
-        match buckets::create(&self.backend, &who, name.clone(), settings).await {
+        match buckets::create(&*self.backend, &who, name.clone(), settings).await {
             Ok(_) => {}
             // One that is to have object lock would not have it.
             Err(OpError::Cluster(ClusterRefusal::BucketOwnedByYou))
@@ -141,7 +141,7 @@ impl<B: Backend> Operations<B> {
 
     /// In the first region, and nowhere else, S3 lets one make a bucket again that one has. Not while it is being removed.
     async fn stays(&self, wants: &Wants) -> S3Result<()> {
-        match buckets::find(&self.backend, wants).await.map_err(s3)?.state {
+        match buckets::find(&*self.backend, wants).await.map_err(s3)?.state {
             BucketState::Open => Ok(()),
             BucketState::Closing => Err(s3(OpError::BucketClosing)),
         }
@@ -163,7 +163,7 @@ impl<B: Backend> Operations<B> {
         request: S3Request<HeadBucketInput>,
     ) -> S3Result<S3Response<HeadBucketOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
-        buckets::find(&self.backend, &wants).await.map_err(s3)?;
+        buckets::find(&*self.backend, &wants).await.map_err(s3)?;
         let output = HeadBucketOutput { access_point_alias: Some(false), ..Default::default() };
         Ok(S3Response::with_headers(output, arn(&request.input.bucket)))
     }
@@ -173,7 +173,7 @@ impl<B: Backend> Operations<B> {
         request: S3Request<DeleteBucketInput>,
     ) -> S3Result<S3Response<DeleteBucketOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
-        buckets::remove(&self.backend, &wants).await.map_err(s3)?;
+        buckets::remove(&*self.backend, &wants).await.map_err(s3)?;
         Ok(S3Response::new(DeleteBucketOutput::default()))
     }
 
@@ -182,7 +182,7 @@ impl<B: Backend> Operations<B> {
         request: S3Request<GetBucketLocationInput>,
     ) -> S3Result<S3Response<GetBucketLocationOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
-        buckets::find(&self.backend, &wants).await.map_err(s3)?;
+        buckets::find(&*self.backend, &wants).await.map_err(s3)?;
         let named =
             (&*self.region != FIRST_REGION).then(|| BucketLocationConstraint::from(self.region.to_string()));
         Ok(S3Response::new(GetBucketLocationOutput { location_constraint: named }))

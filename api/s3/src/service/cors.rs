@@ -2,9 +2,9 @@
 
 use super::operations::{Operations, wants};
 use super::settings::{parsed, written};
-use crate::http::cors::{self, DOCUMENT};
-use crate::http::errors::{custom, s3};
-use crate::ops::{Backend, buckets};
+use crate::cors::{self, DOCUMENT};
+use crate::errors::{custom, s3};
+use tenfour_ops::{buckets};
 use s3s::dto::{
     CORSConfiguration, DeleteBucketCorsInput, DeleteBucketCorsOutput, GetBucketCorsInput,
     GetBucketCorsOutput, PutBucketCorsInput, PutBucketCorsOutput,
@@ -15,7 +15,7 @@ use tenfour_metadata::api::cluster::BucketChange;
 /// Largest document (the S3 limit), bytes.
 const BYTES_MAX: usize = 64 << 10;
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     pub(super) async fn on_get_bucket_cors(
         &self,
         request: S3Request<GetBucketCorsInput>,
@@ -53,7 +53,7 @@ impl<B: Backend> Operations<B> {
         let wants = wants(&request, &request.input.bucket)?;
         if self.setting(&wants, DOCUMENT).await?.is_some() {
             let change = BucketChange::Document { name: DOCUMENT.to_owned(), text: None };
-            buckets::change(&self.backend, &wants, change).await.map_err(s3)?;
+            buckets::change(&*self.backend, &wants, change).await.map_err(s3)?;
             self.looks_again().await;
         }
         Ok(S3Response::new(DeleteBucketCorsOutput {}))

@@ -2,18 +2,18 @@
 
 use super::operations::{Operations, wants};
 use super::settings::malformed;
-use crate::http::errors::{self, Refusal, custom, s3};
-use crate::http::request::headers::joined;
-use crate::http::request::normalize::as_sent;
-use crate::http::request::normalize::document::BlockedEncryptionTypes;
-use crate::http::response::xml::Insertion;
-use crate::keys::{Asked, CustomerKey};
-use crate::ops::encryption::asked::{self, AES256, BUCKET_KEY, CustomerHeaders, KMS, METHOD, OWN};
-use crate::ops::encryption::by_default::{BLOCKED_TYPES, DOCUMENT, Rule};
-use crate::ops::encryption::told::Header;
-use crate::ops::encryption::{of_cluster, try_out};
-use crate::ops::requester::{Arrival, Wants};
-use crate::ops::{Backend, buckets};
+use crate::errors::{self, Refusal, custom, s3};
+use crate::request::headers::joined;
+use crate::request::normalize::as_sent;
+use crate::request::normalize::document::BlockedEncryptionTypes;
+use crate::response::xml::Insertion;
+use tenfour_kms::{Asked, CustomerKey};
+use tenfour_ops::encryption::asked::{self, AES256, BUCKET_KEY, CustomerHeaders, KMS, METHOD, OWN};
+use tenfour_ops::encryption::by_default::{BLOCKED_TYPES, DOCUMENT, Rule};
+use tenfour_ops::encryption::told::Header;
+use tenfour_ops::encryption::{of_cluster, try_out};
+use tenfour_ops::requester::{Arrival, Wants};
+use tenfour_ops::{buckets};
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::Extensions;
@@ -29,7 +29,7 @@ use tenfour_metadata::api::cluster::BucketChange;
 const SSE_C: &str = "SSE-C";
 const NONE: &str = "NONE";
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     /// Whether nobody on the way could read a client's key, or nobody minds. Where a trusted proxy stands between, what the client speaks with it counts.
     fn keeps_keys_secret(&self, extensions: &Extensions) -> bool {
         let is_tls = extensions.get::<Arrival>().is_some_and(|arrival| arrival.is_tls);
@@ -78,8 +78,8 @@ impl<B: Backend> Operations<B> {
         request: S3Request<GetBucketEncryptionInput>,
     ) -> S3Result<S3Response<GetBucketEncryptionOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&self.backend, &wants).await.map_err(s3)?;
-        let Some(rule) = Rule::of(&settings).or_else(|| of_cluster(&self.backend)) else {
+        let settings = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
+        let Some(rule) = Rule::of(&settings).or_else(|| of_cluster(&*self.backend)) else {
             let text = "The server side encryption configuration was not found";
             return Err(s3(custom("ServerSideEncryptionConfigurationNotFoundError", 404, text)));
         };
@@ -111,7 +111,7 @@ impl<B: Backend> Operations<B> {
                 format!("Blocking SSE-C needs cluster level {BLOCKED_TYPES}: finish the upgrade first.");
             return Err(s3(errors::refusal(S3ErrorCode::NotImplemented, text)));
         }
-        try_out(&self.backend, &rule).await.map_err(s3)?;
+        try_out(&*self.backend, &rule).await.map_err(s3)?;
         self.set(&wants, DOCUMENT, rule.to_text()).await?;
         Ok(S3Response::new(PutBucketEncryptionOutput::default()))
     }
@@ -123,7 +123,7 @@ impl<B: Backend> Operations<B> {
         let wants = wants(&request, &request.input.bucket)?;
         if self.setting(&wants, DOCUMENT).await?.is_some() {
             let change = BucketChange::Document { name: DOCUMENT.to_owned(), text: None };
-            buckets::change(&self.backend, &wants, change).await.map_err(s3)?;
+            buckets::change(&*self.backend, &wants, change).await.map_err(s3)?;
         }
         Ok(S3Response::new(DeleteBucketEncryptionOutput::default()))
     }

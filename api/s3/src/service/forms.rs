@@ -5,24 +5,25 @@ use super::operations::{DEFAULT_KIND, Operations, wants};
 use super::settings::parsed;
 use super::tagging::tags;
 use super::translate;
-use crate::http::body::expected::{Expected, print};
-use crate::http::body::payload::BodySource;
-use crate::http::errors::{self, Refusal, s3};
-use crate::http::request::form::{self, Fields, PendingUpload, Upload};
-use crate::http::request::form_policy;
-use crate::http::request::form_signature::required;
-use crate::http::request::headers::{joined, kept, refuse_unsupported};
-use crate::http::request::hoisted::parse_header;
-use crate::http::request::normalize::{canonical, xml::plain};
-use crate::http::response::headers;
-use crate::http::response::posted::Posted;
-use crate::ops::attributes::{self, OBJECT_TAGS_MAX};
-use crate::ops::encryption::Encrypting;
-use crate::ops::encryption::asked::is_about;
-use crate::ops::headers::is_kept;
-use crate::ops::requester::Wants;
-use crate::ops::{Backend, actions, checksum, facts, retention};
-use crate::transfer::{Destination, Source, SourceError, WriteError};
+use crate::body::expected::{Expected, print};
+use crate::body::payload::BodySource;
+use crate::errors::{self, Refusal, s3};
+use crate::request::form::{self, Fields, PendingUpload, Upload};
+use crate::request::form_policy;
+use crate::request::form_signature::required;
+use crate::request::headers::{joined, kept, refuse_unsupported};
+use crate::request::hoisted::parse_header;
+use crate::request::normalize::canonical;
+use crate::request::normalize::xml::plain;
+use crate::response::headers;
+use crate::response::posted::Posted;
+use tenfour_ops::attributes::{self, OBJECT_TAGS_MAX};
+use tenfour_ops::encryption::Encrypting;
+use tenfour_ops::encryption::asked::is_about;
+use tenfour_ops::headers::is_kept;
+use tenfour_ops::requester::Wants;
+use tenfour_ops::{actions, checksum, facts, retention};
+use tenfour_ops::transfer::{Destination, Source, SourceError, WriteError};
 use hyper::HeaderMap;
 use s3s::dto::{PostObjectInput, PostObjectOutput};
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
@@ -31,7 +32,7 @@ use tenfour_access::acl_request::{CANNED, asks};
 use tenfour_metadata::api::Precondition;
 use tenfour_metadata::api::index::EventKind;
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     /// The form is in the request's extensions, with its signature verified; s3s saw only [`form::placeholder`].
     pub(super) async fn on_post_object(
         &self,
@@ -49,21 +50,21 @@ impl<B: Backend> Operations<B> {
         let wants = may_store(&wants(&request, bucket)?, key, &sent).storing(EventKind::Post);
         if wants.who().is_anonymous() {
             // Decided from the cache, so that anybody's forms cause no requests to the metadata service.
-            wants.bucket_now(&self.backend).await.map_err(s3)?;
+            wants.bucket_now(&*self.backend).await.map_err(s3)?;
         }
         let _turn = self.turn(&wants)?;
         let expected = Expected::of(&sent).map_err(s3)?;
         let mut headers = kept(&sent).map_err(s3)?;
-        retention::admit(&self.backend, &wants, &headers).await.map_err(s3)?;
+        retention::admit(&*self.backend, &wants, &headers).await.map_err(s3)?;
         self.give_acl(&wants, &sent, &mut headers).await?;
         let asked = self.asked_encryption(&request.extensions, &sent)?;
-        let encrypting = Encrypting::new(&self.backend, &wants, asked).await.map_err(s3)?;
+        let encrypting = Encrypting::new(&*self.backend, &wants, asked).await.map_err(s3)?;
         encrypting.mark(&mut headers);
         let object = translate::key(key).map_err(s3)?;
         let to = Destination::Object { key: object.clone(), headers, precondition: Precondition::None };
         let kinds = if expected.kind().is_some() { &[][..] } else { &[DEFAULT_KIND] };
         let mut source = BodySource::of_form(file, &sizes, expected, kinds);
-        let stored = encrypting.store(&self.backend, &wants, to, &mut source).await;
+        let stored = encrypting.store(&*self.backend, &wants, to, &mut source).await;
         let stored = stored.map_err(|error| s3(upload_error(error, &source, &sizes)))?;
 
         let mut told = encrypting.told();
@@ -91,7 +92,7 @@ impl<B: Backend> Operations<B> {
 }
 
 /// The source reports a file outside `sizes` as too long or truncated.
-fn upload_error(error: WriteError, source: &impl Source, sizes: &RangeInclusive<u64>) -> Refusal {
+fn upload_error(error: WriteError, source: &dyn Source, sizes: &RangeInclusive<u64>) -> Refusal {
     let (min, max) = (sizes.start(), sizes.end());
     match error {
         WriteError::Source(SourceError::TooLong) => {

@@ -4,16 +4,16 @@ use super::lifecycle_rules;
 use super::operations::{Operations, wants};
 use super::rdma_body::{Carrier, carrier};
 use super::translate::timestamp;
-use crate::http::body::payload::RawBody;
-use crate::http::errors::{self, s3};
-use crate::http::query::percent_encode;
-use crate::http::request::headers::kept;
-use crate::http::request::normalize::as_sent;
-use crate::ops::dates::http_date;
-use crate::ops::lifecycle::{DOCUMENT, Due, Lifecycle, Subject};
-use crate::ops::requester::{Visitor, Wants};
-use crate::ops::{Backend, attributes, buckets};
-use crate::transfer::Wanted;
+use crate::body::payload::RawBody;
+use crate::errors::{self, s3};
+use crate::query::percent_encode;
+use crate::request::headers::kept;
+use crate::request::normalize::as_sent;
+use tenfour_ops::dates::http_date;
+use tenfour_ops::lifecycle::{DOCUMENT, Due, Lifecycle, Subject};
+use tenfour_ops::requester::{Visitor, Wants};
+use tenfour_ops::{attributes, buckets};
+use tenfour_ops::transfer::Wanted;
 use hyper::HeaderMap;
 use hyper::header::HeaderValue;
 use s3s::dto::{
@@ -32,13 +32,13 @@ const EXPIRATION: &str = "x-amz-expiration";
 const MINIMUM: &str = TransitionDefaultMinimumObjectSize::ALL_STORAGE_CLASSES_128K;
 const MINIMA: [&str; 2] = [MINIMUM, TransitionDefaultMinimumObjectSize::VARIES_BY_STORAGE_CLASS];
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     pub(super) async fn on_get_bucket_lifecycle_configuration(
         &self,
         request: S3Request<GetBucketLifecycleConfigurationInput>,
     ) -> S3Result<S3Response<GetBucketLifecycleConfigurationOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&self.backend, &wants).await.map_err(s3)?;
+        let settings = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
         let kept = settings.documents.get(DOCUMENT).and_then(|text| Lifecycle::from_text(text));
         let Some(kept) = kept else {
             let text = "The lifecycle configuration does not exist";
@@ -69,7 +69,7 @@ impl<B: Backend> Operations<B> {
         let rules = lifecycle_rules::read(given).map_err(s3)?;
         let lifecycle = Lifecycle { rules, transition_minimum: Some(minimum.clone()) };
         let change = BucketChange::Document { name: DOCUMENT.to_owned(), text: Some(lifecycle.to_text()) };
-        buckets::change(&self.backend, &wants, change).await.map_err(s3)?;
+        buckets::change(&*self.backend, &wants, change).await.map_err(s3)?;
         Ok(S3Response::new(PutBucketLifecycleConfigurationOutput {
             transition_default_minimum_object_size: Some(minimum.into()),
         }))
@@ -80,9 +80,9 @@ impl<B: Backend> Operations<B> {
         request: S3Request<DeleteBucketLifecycleInput>,
     ) -> S3Result<S3Response<DeleteBucketLifecycleOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
-        if buckets::settings(&self.backend, &wants).await.map_err(s3)?.documents.contains_key(DOCUMENT) {
+        if buckets::settings(&*self.backend, &wants).await.map_err(s3)?.documents.contains_key(DOCUMENT) {
             let change = BucketChange::Document { name: DOCUMENT.to_owned(), text: None };
-            buckets::change(&self.backend, &wants, change).await.map_err(s3)?;
+            buckets::change(&*self.backend, &wants, change).await.map_err(s3)?;
         }
         Ok(S3Response::new(DeleteBucketLifecycleOutput {}))
     }

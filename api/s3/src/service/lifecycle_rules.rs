@@ -1,8 +1,8 @@
 //! Lifecycle rules as S3 writes them, and its checks of them. What its documentation leaves open is as the service itself answers.
 
 use super::translate::timestamp;
-use crate::http::errors::{self, Refusal};
-use crate::ops::lifecycle::{Expiration, Filter, Form, Lifecycle, Noncurrent, Rule};
+use crate::errors::{self, Refusal};
+use tenfour_ops::lifecycle::{Expiration, Filter, Form, Lifecycle, Noncurrent, Rule};
 use s3s::S3ErrorCode;
 use s3s::dto::{
     AbortIncompleteMultipartUpload, BucketLifecycleConfiguration, ExpirationStatus, LifecycleExpiration,

@@ -2,13 +2,13 @@
 
 use super::operations::{Operations, wants};
 use super::translate::{self, ChecksumFields, algorithm, checksum_type, etag, timestamp};
-use crate::http::errors::{self, s3};
-use crate::http::query::percent_encode;
-use crate::http::response::xml::repeated;
-use crate::ops::attributes::{STANDARD, STORAGE_CLASS, encryption, split};
-use crate::ops::encryption::admit_to_checksums;
-use crate::ops::listing::{self, Page};
-use crate::ops::{Backend, upload, upload_listing};
+use crate::errors::{self, s3};
+use crate::query::percent_encode;
+use crate::response::xml::repeated;
+use tenfour_ops::attributes::{STANDARD, STORAGE_CLASS, encryption, split};
+use tenfour_ops::encryption::admit_to_checksums;
+use tenfour_ops::listing::{self, Page};
+use tenfour_ops::{upload, upload_listing};
 use s3s::dto::{
     CommonPrefix, EncodingType, Initiator, ListMultipartUploadsInput, ListMultipartUploadsOutput,
     ListObjectsInput, ListObjectsOutput, ListObjectsV2Input, ListObjectsV2Output, ListPartsInput,
@@ -92,7 +92,7 @@ pub(super) fn some<T>(list: Vec<T>) -> Option<Vec<T>> {
     (!list.is_empty()).then_some(list)
 }
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     pub(super) async fn on_list_objects(
         &self,
         request: S3Request<ListObjectsInput>,
@@ -107,7 +107,7 @@ impl<B: Backend> Operations<B> {
             after: delimiter(input.marker.as_ref()),
             most,
         };
-        let found = listing::page(&self.backend, &wants, &page).await.map_err(s3)?;
+        let found = listing::page(&*self.backend, &wants, &page).await.map_err(s3)?;
         let owner = self.owner(&wants).await?;
         let shown = show(found, writing, Some(&owner));
         Ok(S3Response::new(ListObjectsOutput {
@@ -148,7 +148,7 @@ impl<B: Backend> Operations<B> {
             after,
             most,
         };
-        let found = listing::page(&self.backend, &wants, &page).await.map_err(s3)?;
+        let found = listing::page(&*self.backend, &wants, &page).await.map_err(s3)?;
         let owner = if input.fetch_owner == Some(true) { Some(self.owner(&wants).await?) } else { None };
         let shown = show(found, writing, owner.as_ref());
         Ok(S3Response::new(ListObjectsV2Output {
@@ -168,21 +168,21 @@ impl<B: Backend> Operations<B> {
         }))
     }
 
-    async fn owner(&self, wants: &crate::ops::requester::Wants) -> S3Result<Owner> {
-        let bucket = wants.bucket_now(&self.backend).await.map_err(s3)?;
+    async fn owner(&self, wants: &tenfour_ops::requester::Wants) -> S3Result<Owner> {
+        let bucket = wants.bucket_now(&*self.backend).await.map_err(s3)?;
         Ok(self.owner_of(&bucket))
     }
 
     /// The user who will own the uploaded object. With ACLs disabled, that is the bucket's owner.
     fn uploader(
         &self,
-        wants: &crate::ops::requester::Wants,
+        wants: &tenfour_ops::requester::Wants,
         upload: &UploadView,
         bucket_owner: &Owner,
     ) -> Owner {
         let config = self.backend.config();
         let bucket = config.buckets.get(wants.bucket());
-        let has_acls = bucket.is_some_and(|bucket| crate::acls::count(&config.settings_of(bucket.id)));
+        let has_acls = bucket.is_some_and(|bucket| tenfour_ops::stored_acls::count(&config.settings_of(bucket.id)));
         let (_, attributes) = split(upload.headers.clone());
         attributes.owner().filter(|_| has_acls).map_or_else(|| bucket_owner.clone(), |id| self.user(id))
     }
@@ -210,7 +210,7 @@ impl<B: Backend> Operations<B> {
             after: delimiter(input.key_marker.as_ref()).map(|key| (key, marker)),
             most,
         };
-        let found = upload_listing::list(&self.backend, &wants, &page).await.map_err(s3)?;
+        let found = upload_listing::list(&*self.backend, &wants, &page).await.map_err(s3)?;
         let owner = self.owner(&wants).await?;
         let uploads =
             found.uploads.into_iter().map(|upload| (self.uploader(&wants, &upload, &owner), upload));
@@ -256,9 +256,9 @@ impl<B: Backend> Operations<B> {
         let id = translate::upload(&input.upload_id).map_err(s3)?;
         let most = translate::most(input.max_parts, "max-parts").map_err(s3)?;
         let after = input.part_number_marker.map_or(0, |marker| u32::try_from(marker).unwrap_or(0));
-        let view = upload::parts(&self.backend, &wants, &key, id, after, most).await.map_err(s3)?;
+        let view = upload::parts(&*self.backend, &wants, &key, id, after, most).await.map_err(s3)?;
         if let Some(encryption) = encryption(&view.upload.headers) {
-            admit_to_checksums(&self.backend, &wants, &encryption).await.map_err(s3)?;
+            admit_to_checksums(&*self.backend, &wants, &encryption).await.map_err(s3)?;
         }
         let owner = self.uploader(&wants, &view.upload, &self.owner(&wants).await?);
         let (abort_date, abort_rule_id) = self.abort_of(&wants, &key, view.upload.created_ms).unzip();

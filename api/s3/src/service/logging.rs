@@ -2,13 +2,13 @@
 
 use super::operations::{Operations, wants};
 use super::settings::malformed;
-use crate::audit::buckets::{DOCUMENT, LogKeys, LogTarget};
-use crate::http::errors::{Refusal, custom, not_implemented, s3};
-use crate::http::request::auth::bucket_name;
-use crate::ops::actions::PUT_OBJECT;
-use crate::ops::requester::{LogDelivery, Wants};
-use crate::ops::{Backend, OpError, buckets, facts, now_ms};
-use crate::transfer::Authorise as _;
+use tenfour_ops::audit::buckets::{DOCUMENT, LogKeys, LogTarget};
+use crate::errors::{Refusal, custom, not_implemented, s3};
+use crate::request::auth::bucket_name;
+use tenfour_ops::actions::PUT_OBJECT;
+use tenfour_ops::requester::{LogDelivery, Wants};
+use tenfour_ops::{OpError, buckets, facts, now_ms};
+use tenfour_ops::transfer::Authorise as _;
 use s3s::dto::{
     GetBucketLoggingInput, GetBucketLoggingOutput, LoggingEnabled, PartitionDateSource, PartitionedPrefix,
     PutBucketLoggingInput, PutBucketLoggingOutput, SimplePrefix, TargetObjectKeyFormat,
@@ -20,14 +20,14 @@ use tenfour_metadata::api::cluster::BucketChange;
 /// There has to be room for the time behind it.
 const PREFIX_BYTES_MAX: usize = 800;
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     /// The answer of a bucket without logs is empty.
     pub(super) async fn on_get_bucket_logging(
         &self,
         request: S3Request<GetBucketLoggingInput>,
     ) -> S3Result<S3Response<GetBucketLoggingOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&self.backend, &wants).await.map_err(s3)?;
+        let settings = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
         let target = LogTarget::of(&settings).and_then(|target| (*target).clone());
         Ok(S3Response::new(GetBucketLoggingOutput { logging_enabled: target.map(told) }))
     }
@@ -47,10 +47,10 @@ impl<B: Backend> Operations<B> {
             }
             None => None,
         };
-        let is_there = buckets::settings(&self.backend, &wants).await.map_err(s3)?;
+        let is_there = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
         if text.is_some() || is_there.documents.contains_key(DOCUMENT) {
             let change = BucketChange::Document { name: DOCUMENT.to_owned(), text };
-            buckets::change(&self.backend, &wants, change).await.map_err(s3)?;
+            buckets::change(&*self.backend, &wants, change).await.map_err(s3)?;
             self.looks_again().await;
         }
         Ok(S3Response::new(PutBucketLoggingOutput::default()))

@@ -27,7 +27,6 @@ pub mod translate;
 mod uploads;
 mod versioning;
 
-use crate::ops::Backend;
 use futures::future::BoxFuture;
 pub use operations::Operations;
 use s3s::dto;
@@ -50,7 +49,7 @@ macro_rules! operations {
 }
 
 #[async_trait::async_trait]
-impl<B: Backend> S3 for Operations<B> {
+impl S3 for Operations {
     async fn list_buckets(
         &self,
         request: S3Request<dto::ListBucketsInput>,

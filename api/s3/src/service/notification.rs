@@ -1,11 +1,11 @@
 //! Which changes of a bucket are told to whom.
 
 use super::operations::{Operations, wants};
-use crate::http::errors::{self, Refusal, s3};
-use crate::notification::{DOCUMENT, Rule, Rules, parse_arn};
-use crate::ops::dates::iso_date;
-use crate::ops::requester::Arrival;
-use crate::ops::{Backend, buckets, now_ms};
+use crate::errors::{self, Refusal, s3};
+use tenfour_ops::notification::{DOCUMENT, Rule, Rules, parse_arn};
+use tenfour_ops::dates::iso_date;
+use tenfour_ops::requester::Arrival;
+use tenfour_ops::{buckets, now_ms};
 use s3s::dto::{
     Event, FilterRule, FilterRuleName, GetBucketNotificationConfigurationInput,
     GetBucketNotificationConfigurationOutput, NotificationConfiguration, NotificationConfigurationFilter,
@@ -17,14 +17,14 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use tenfour_metadata::api::cluster::BucketChange;
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     /// The answer of a bucket without one is empty.
     pub(super) async fn on_get_bucket_notification_configuration(
         &self,
         request: S3Request<GetBucketNotificationConfigurationInput>,
     ) -> S3Result<S3Response<GetBucketNotificationConfigurationOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&self.backend, &wants).await.map_err(s3)?;
+        let settings = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
         let rules = settings.documents.get(DOCUMENT).map(|text| Rules::read(text).0);
         let queues = rules.map(|rules| rules.into_iter().map(told).collect());
         let output = GetBucketNotificationConfigurationOutput {
@@ -40,7 +40,7 @@ impl<B: Backend> Operations<B> {
         request: S3Request<PutBucketNotificationConfigurationInput>,
     ) -> S3Result<S3Response<PutBucketNotificationConfigurationOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
-        buckets::find(&self.backend, &wants).await.map_err(s3)?;
+        buckets::find(&*self.backend, &wants).await.map_err(s3)?;
         let input = request.input;
         let rules = rules(input.notification_configuration).map_err(s3)?;
         rules.check().map_err(|error| s3(invalid(error.to_string())))?;
@@ -53,7 +53,7 @@ impl<B: Backend> Operations<B> {
         }
         let text = (!rules.0.is_empty()).then(|| rules.write());
         let change = BucketChange::Document { name: DOCUMENT.to_owned(), text };
-        buckets::change(&self.backend, &wants, change).await.map_err(s3)?;
+        buckets::change(&*self.backend, &wants, change).await.map_err(s3)?;
         Ok(S3Response::new(PutBucketNotificationConfigurationOutput::default()))
     }
 

@@ -4,21 +4,21 @@ use super::encryption::answered;
 use super::operations::{DEFAULT_KIND, Operations, header, requester, wants};
 use super::retention::must_have_checksum;
 use super::translate::{self, ChecksumFields, etag, timestamp};
-use crate::http::body::expected::{Expected, refuse_transient};
-use crate::http::errors::{self, Refusal, s3};
-use crate::http::query::percent_encode;
-use crate::http::request::auth::bucket_name;
-use crate::http::request::headers::kept;
-use crate::http::request::normalize::as_sent;
-use crate::http::response::headers;
-use crate::http::response::xml::repeated;
-use crate::ops::copy::{Origin, Target, with_source_tags};
-use crate::ops::delete::{self, Deleted, Deletion};
-use crate::ops::encryption::asked::OF_SOURCE;
-use crate::ops::encryption::{Encrypting, by_default};
-use crate::ops::requester::Wants;
-use crate::ops::{Backend, OpError, actions, attributes, facts, reading, retention};
-use crate::transfer::{AccessError, Authorise as _, Destination, Wanted};
+use crate::body::expected::{Expected, refuse_transient};
+use crate::errors::{self, Refusal, s3};
+use crate::query::percent_encode;
+use crate::request::auth::bucket_name;
+use crate::request::headers::kept;
+use crate::request::normalize::as_sent;
+use crate::response::headers;
+use crate::response::xml::repeated;
+use tenfour_ops::copy::{Origin, Target, with_source_tags};
+use tenfour_ops::delete::{self, Deleted, Deletion};
+use tenfour_ops::encryption::asked::OF_SOURCE;
+use tenfour_ops::encryption::{Encrypting, by_default};
+use tenfour_ops::requester::Wants;
+use tenfour_ops::{OpError, actions, attributes, facts, reading, retention};
+use tenfour_ops::transfer::{AccessError, Authorise as _, Destination, Wanted};
 use hyper::HeaderMap;
 use s3s::dto::{
     CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, DeleteObjectInput, DeleteObjectOutput,
@@ -31,7 +31,7 @@ use tenfour_metadata::api::index::Conditions;
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{Attributes, Manifest};
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     pub(super) async fn on_put_object(
         &self,
         request: S3Request<PutObjectInput>,
@@ -42,14 +42,14 @@ impl<B: Backend> Operations<B> {
         if attributes::ask_for_lock(&headers) {
             must_have_checksum(&request.headers).map_err(s3)?;
         }
-        retention::admit(&self.backend, &wants, &headers).await.map_err(s3)?;
+        retention::admit(&*self.backend, &wants, &headers).await.map_err(s3)?;
         self.give_acl(&wants, as_sent(&request), &mut headers).await?;
         let asked = self.asked_encryption(&request.extensions, as_sent(&request))?;
-        let encrypting = Encrypting::new(&self.backend, &wants, asked).await.map_err(s3)?;
+        let encrypting = Encrypting::new(&*self.backend, &wants, asked).await.map_err(s3)?;
         encrypting.mark(&mut headers);
         let (key, precondition) =
             (translate::key(&request.input.key).map_err(s3)?, precondition(&request.input)?);
-        let wants = reading::conditional(&self.backend, &wants, &key, &precondition).await.map_err(s3)?;
+        let wants = reading::conditional(&*self.backend, &wants, &key, &precondition).await.map_err(s3)?;
         let to = Destination::Object { key, headers, precondition };
         let kinds = if chose_checksum(&request.headers) { &[][..] } else { &[DEFAULT_KIND] };
         let (stored, mut headers) = self.store(&request, &wants, (to, &encrypting), kinds).await?;
@@ -87,7 +87,7 @@ impl<B: Backend> Operations<B> {
             },
             bypass_governance: input.bypass_governance_retention == Some(true),
         };
-        let deleted = delete::one(&self.backend, &wants, &deletion).await.map_err(s3)?;
+        let deleted = delete::one(&*self.backend, &wants, &deletion).await.map_err(s3)?;
         Ok(S3Response::new(DeleteObjectOutput {
             delete_marker: deleted.is_marker.then_some(true),
             version_id: deleted.version_id.map(|id| id.to_string()).or(input.version_id),
@@ -121,7 +121,7 @@ impl<B: Backend> Operations<B> {
             return Err(s3(AccessError::Denied));
         }
         let asked = deletions.iter().map(|(deletion, _)| deletion.clone()).collect();
-        let outcomes = delete::many(&self.backend, &wants, asked).await;
+        let outcomes = delete::many(&*self.backend, &wants, asked).await;
         for ((_, name), outcome) in deletions.into_iter().zip(outcomes) {
             match outcome {
                 Ok(_) if quiet => {}
@@ -175,14 +175,14 @@ impl<B: Backend> Operations<B> {
             return Err(s3(errors::refusal(S3ErrorCode::InvalidRequest, text)));
         }
         let precondition = translate::precondition_of(&request.headers).map_err(s3)?;
-        let source_tags = if replaces_tags { None } else { Some(origin.tags(&self.backend).await) };
+        let source_tags = if replaces_tags { None } else { Some(origin.tags(&*self.backend).await) };
         let wants = source_tags.as_ref().map_or_else(|| wants.clone(), |tags| with_source_tags(&wants, tags));
-        wants.bucket_now(&self.backend).await.map_err(s3)?;
-        let wants = reading::conditional(&self.backend, &wants, &key, &precondition).await.map_err(s3)?;
+        wants.bucket_now(&*self.backend).await.map_err(s3)?;
+        let wants = reading::conditional(&*self.backend, &wants, &key, &precondition).await.map_err(s3)?;
         let mut sent = kept(as_sent(&request)).map_err(s3)?;
-        retention::admit(&self.backend, &wants, &sent).await.map_err(s3)?;
+        retention::admit(&*self.backend, &wants, &sent).await.map_err(s3)?;
         self.give_acl(&wants, as_sent(&request), &mut sent).await?;
-        let encrypting = Encrypting::new(&self.backend, &wants, asked).await.map_err(s3)?;
+        let encrypting = Encrypting::new(&*self.backend, &wants, asked).await.map_err(s3)?;
         encrypting.mark(&mut sent);
         let (given, of_copy) = attributes::split(sent);
         let announced = translate::announced(input.checksum_algorithm.as_ref(), None).map_err(s3)?;
@@ -203,7 +203,7 @@ impl<B: Backend> Operations<B> {
             let destination = Destination::Object { key: key.clone(), headers, precondition };
             Ok(Target { destination, kept: vec![kind] })
         };
-        let copied = self.copies.run(&self.backend, &origin, &wants, &encrypting, target).await;
+        let copied = self.copies.run(&*self.backend, &origin, &wants, &encrypting, target).await;
         let (stored, source) = copied.map_err(s3)?;
         let sums = ChecksumFields::new(&stored.summary.checksums);
         let result = CopyObjectResult {
@@ -262,7 +262,7 @@ pub(super) fn origin<T>(request: &S3Request<T>, source: &CopySource) -> S3Result
         key: translate::key(key).map_err(s3)?,
         version: translate::version(version_id.as_deref()).map_err(s3)?,
         wanted: Wanted::All,
-        conditions: crate::ops::conditions::Conditions::default(),
+        conditions: tenfour_ops::conditions::Conditions::default(),
         customer: None,
     })
 }
@@ -277,7 +277,7 @@ pub(super) fn chose_checksum(headers: &HeaderMap) -> bool {
 }
 
 fn deletion(name: &ObjectIdentifier, bypass_governance: bool) -> Result<Deletion, Refusal> {
-    let tag = name.e_tag.as_ref().map(|tag| crate::ops::conditions::parse_etag(tag.value()));
+    let tag = name.e_tag.as_ref().map(|tag| tenfour_ops::conditions::parse_etag(tag.value()));
     Ok(Deletion {
         key: translate::key(&name.key)?,
         version: translate::version(name.version_id.as_deref())?,

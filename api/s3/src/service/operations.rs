@@ -1,17 +1,17 @@
 //! What every operation stands on: the backend, who sent a request and for which bucket, and the bytes that it brings.
 
-use crate::http::body::expected::Expected;
-use crate::http::body::payload::{BodySource, RawBody};
-use crate::http::errors::{self, s3};
-use crate::http::request::auth::bucket_name;
-use crate::http::request::signature::Rules;
-use crate::ops::Backend;
-use crate::ops::copy::Copies;
-use crate::ops::lifecycle::KnownRules;
-use crate::ops::refusal::slow_down;
-use crate::ops::requester::{Requester, Wants};
-use crate::rdma::token::Tokens;
-use crate::transfer::{SourceError, WriteError};
+use crate::body::expected::Expected;
+use crate::body::payload::{BodySource, RawBody};
+use crate::errors::{self, s3};
+use crate::request::auth::bucket_name;
+use crate::request::signature::Rules;
+use tenfour_ops::Backend;
+use tenfour_ops::copy::Copies;
+use tenfour_ops::lifecycle::KnownRules;
+use tenfour_ops::refusal::slow_down;
+use tenfour_ops::requester::{Requester, Wants};
+use tenfour_api_rdma::token::Tokens;
+use tenfour_ops::transfer::{SourceError, WriteError};
 use hyper::body::Incoming;
 use s3s::dto::Owner;
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Result};
@@ -28,8 +28,8 @@ const STRANGERS_MAX: usize = 32;
 
 /// The operations, over a backend. Copies take turns, also those of its clones.
 #[derive(Clone)]
-pub struct Operations<B> {
-    pub(super) backend: B,
+pub struct Operations {
+    pub(super) backend: Arc<dyn Backend>,
     pub(super) region: Arc<str>,
     pub(super) domain: Option<Arc<str>>,
     pub(super) is_tls: bool,
@@ -39,9 +39,9 @@ pub struct Operations<B> {
     strangers: Arc<Semaphore>,
 }
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     /// Over a backend.
-    pub fn new(backend: B, rules: &Rules, tokens: Arc<Tokens>) -> Self {
+    pub fn new(backend: Arc<dyn Backend>, rules: &Rules, tokens: Arc<Tokens>) -> Self {
         let copies = Arc::new(Copies::new(backend.memory_bytes()));
         let (region, is_tls) = (rules.region.as_str().into(), rules.is_tls);
         let domain = rules.domain.as_deref().map(Arc::from);

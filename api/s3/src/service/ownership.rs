@@ -2,10 +2,10 @@
 
 use super::operations::{Operations, wants};
 use super::settings::{REMOVED, malformed};
-use crate::acls::{OWNERSHIP, of_bucket, ownership};
-use crate::http::errors::{self, Refusal, custom, s3};
-use crate::ops::{Backend, buckets};
-use crate::transfer::Authorise as _;
+use tenfour_ops::stored_acls::{OWNERSHIP, of_bucket, ownership};
+use crate::errors::{self, Refusal, custom, s3};
+use tenfour_ops::{buckets};
+use tenfour_ops::transfer::Authorise as _;
 use s3s::dto::{
     DeleteBucketOwnershipControlsInput, DeleteBucketOwnershipControlsOutput, GetBucketOwnershipControlsInput,
     GetBucketOwnershipControlsOutput, ObjectOwnership, OwnershipControls, OwnershipControlsRule,
@@ -20,13 +20,13 @@ pub(super) fn named_ownership(name: Option<&str>) -> Result<Option<Ownership>, R
     name.map(|name| Ownership::named(name).ok_or_else(invalid)).transpose()
 }
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     pub(super) async fn on_get_bucket_ownership_controls(
         &self,
         request: S3Request<GetBucketOwnershipControlsInput>,
     ) -> S3Result<S3Response<GetBucketOwnershipControlsOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&self.backend, &wants).await.map_err(s3)?;
+        let settings = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
         if settings.documents.get(OWNERSHIP).is_some_and(|text| text == REMOVED) {
             let text = "The bucket ownership controls were not found";
             return Err(s3(custom("OwnershipControlsNotFoundError", 404, text)));

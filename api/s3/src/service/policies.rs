@@ -1,11 +1,11 @@
 //! Policies of buckets, and whether they let everybody in.
 
 use super::operations::{Operations, wants};
-use crate::acls;
-use crate::http::errors::{self, Refusal, s3};
-use crate::ops::requester::{POLICY, PublicAccess, StoredPolicy, directory};
-use crate::ops::{Backend, buckets};
-use crate::transfer::Authorise as _;
+use tenfour_ops::stored_acls;
+use crate::errors::{self, Refusal, s3};
+use tenfour_ops::requester::{POLICY, PublicAccess, StoredPolicy, directory};
+use tenfour_ops::{buckets};
+use tenfour_ops::transfer::Authorise as _;
 use s3s::dto::{
     DeleteBucketPolicyInput, DeleteBucketPolicyOutput, GetBucketPolicyInput, GetBucketPolicyOutput,
     GetBucketPolicyStatusInput, GetBucketPolicyStatusOutput, PolicyStatus, PutBucketPolicyInput,
@@ -18,14 +18,14 @@ use tenfour_metadata::api::cluster::BucketChange;
 /// Longest policy of a bucket, bytes (the S3 limit).
 const POLICY_BYTES_MAX: usize = 20 << 10;
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     /// As it was put, unless one of its principals was renamed or deleted since.
     pub(super) async fn on_get_bucket_policy(
         &self,
         request: S3Request<GetBucketPolicyInput>,
     ) -> S3Result<S3Response<GetBucketPolicyOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&self.backend, &wants).await.map_err(s3)?;
+        let settings = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
         let missing =
             || s3(errors::refusal(S3ErrorCode::NoSuchBucketPolicy, "The bucket policy does not exist"));
         let StoredPolicy { text, ids } = StoredPolicy::of(&settings).ok_or_else(missing)?;
@@ -44,7 +44,7 @@ impl<B: Backend> Operations<B> {
         let settings = config.settings_of(bucket.id);
         let policy = StoredPolicy::of(&settings).and_then(|stored| stored.parse().ok());
         let is_public = policy.is_some_and(|policy| policy.is_public())
-            || acls::of_bucket(&bucket, &settings).is_public();
+            || stored_acls::of_bucket(&bucket, &settings).is_public();
         let policy_status = Some(PolicyStatus { is_public: Some(is_public) });
         Ok(S3Response::new(GetBucketPolicyStatusOutput { policy_status }))
     }
@@ -56,7 +56,7 @@ impl<B: Backend> Operations<B> {
     ) -> S3Result<S3Response<PutBucketPolicyOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
         let text = request.input.policy;
-        let settings = buckets::settings(&self.backend, &wants).await.map_err(s3)?;
+        let settings = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
         let policy = read(&text, &request.input.bucket).map_err(s3)?;
         let ids = directory(&self.backend.config()).bind_bucket_policy(&policy);
         let ids = ids.map_err(|error| s3(malformed(error.to_string())))?;
@@ -76,7 +76,7 @@ impl<B: Backend> Operations<B> {
         let wants = wants(&request, &request.input.bucket)?;
         if self.setting(&wants, POLICY).await?.is_some() {
             let change = BucketChange::Document { name: POLICY.to_owned(), text: None };
-            buckets::change(&self.backend, &wants, change).await.map_err(s3)?;
+            buckets::change(&*self.backend, &wants, change).await.map_err(s3)?;
         }
         Ok(S3Response::new(DeleteBucketPolicyOutput {}))
     }

@@ -2,9 +2,8 @@
 
 use super::operations::{Operations, wants};
 use super::settings::{REMOVED, parsed, written};
-use crate::http::errors::{custom, s3};
-use crate::ops::Backend;
-use crate::ops::requester::PUBLIC_ACCESS;
+use crate::errors::{custom, s3};
+use tenfour_ops::requester::PUBLIC_ACCESS;
 use s3s::dto::{
     DeletePublicAccessBlockInput, DeletePublicAccessBlockOutput, GetPublicAccessBlockInput,
     GetPublicAccessBlockOutput, PublicAccessBlockConfiguration, PutPublicAccessBlockInput,
@@ -12,7 +11,7 @@ use s3s::dto::{
 };
 use s3s::{S3Request, S3Response, S3Result};
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     pub(super) async fn on_get_public_access_block(
         &self,
         request: S3Request<GetPublicAccessBlockInput>,

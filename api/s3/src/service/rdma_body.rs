@@ -5,20 +5,19 @@
 //! Invariant: a PUT or a part that names memory and has no body is stored from that memory, or not at all.
 
 use super::operations::{Operations, open, requester, write_error};
-use crate::counters::TokenCounters;
-use crate::http::body::expected::Expected;
-use crate::http::body::payload::{Framing, RawBody};
-use crate::http::errors::{self, s3};
-use crate::http::request::normalize::as_sent;
-use crate::http::request::signature::RDMA_INFO;
-use crate::http::response::headers::{self, TRANSPORT, transport_over};
-use crate::ops::Backend;
-use crate::ops::encryption::Encrypting;
-use crate::ops::headers::USER;
-use crate::ops::requester::Wants;
-use crate::rdma::token::{Checks, DeliverError, TokenMemory, TokenRefusal};
-use crate::transfer::{Destination, Sink, Stored};
-use crate::transport::Transports;
+use tenfour_ops::counters::TokenCounters;
+use crate::body::expected::Expected;
+use crate::body::payload::{Framing, RawBody};
+use crate::errors::{self, s3};
+use crate::request::normalize::as_sent;
+use crate::request::signature::RDMA_INFO;
+use crate::response::headers::{self, TRANSPORT, transport_over};
+use tenfour_ops::encryption::Encrypting;
+use tenfour_ops::headers::USER;
+use tenfour_ops::requester::Wants;
+use tenfour_api_rdma::token::{Checks, DeliverError, TokenMemory, TokenRefusal};
+use tenfour_ops::transfer::{Destination, Sink, Stored};
+use tenfour_ops::transport::Transports;
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
 use s3s::{S3ErrorCode, S3Request, S3Result};
@@ -94,7 +93,7 @@ fn declined(headers: &mut HeaderMap, reason: &str) {
 }
 
 /// What an answer says of bytes that were moved.
-pub(in crate::http) fn moved(
+pub(crate) fn moved(
     counters: &TokenCounters,
     status: &'static str,
     bytes: u64,
@@ -109,7 +108,7 @@ pub(in crate::http) fn moved(
 }
 
 /// Counts what is refused.
-pub(in crate::http) fn count_refusal(counters: &TokenCounters, refusal: &errors::Refusal) {
+pub(crate) fn count_refusal(counters: &TokenCounters, refusal: &errors::Refusal) {
     let counter = match refusal.code() {
         "RDMANotSupported" => &counters.declined,
         "RDMATransferFailed" => &counters.failed,
@@ -118,7 +117,7 @@ pub(in crate::http) fn count_refusal(counters: &TokenCounters, refusal: &errors:
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     /// Stores the body of a request, wherever it is. `kept` are the kinds of checksums that are wanted when the client chose none. With it
     /// come the headers of the answer that say what carried it.
     pub(super) async fn store<T>(
@@ -150,7 +149,7 @@ impl<B: Backend> Operations<B> {
         };
         let (mut source, has_signed_chunks) = open(request, kept)?;
         let (to, encrypting) = to;
-        let stored = encrypting.store(&self.backend, wants, to, &mut source).await;
+        let stored = encrypting.store(&*self.backend, wants, to, &mut source).await;
         let stored = stored.map_err(|error| write_error(error, has_signed_chunks))?;
         let mut headers = headers::transport(stored.transports);
         if let Some(reason) = reason {
@@ -183,7 +182,7 @@ impl<B: Backend> Operations<B> {
         let owner = requester(request)?.access_key;
         let source = self.tokens.pull(&owner, &memory, checks).await;
         let mut source = source.map_err(|refusal| s3(self.counted(refusal)))?;
-        let stored = encrypting.store(&self.backend, wants, to, &mut source).await;
+        let stored = encrypting.store(&*self.backend, wants, to, &mut source).await;
         if stored.is_err() {
             source.settle().await;
         }
@@ -196,11 +195,11 @@ impl<B: Backend> Operations<B> {
 
     /// Writes an object, or a range of it, into the client's memory; the answer's headers become those of an answer without a body. Where that is not
     /// supported, the result says why, and the object is still to be sent.
-    pub(super) async fn deliver<T, S: Sink>(
+    pub(super) async fn deliver<T>(
         &self,
         request: &S3Request<T>,
         memory: &TokenMemory,
-        sink: &mut S,
+        sink: &mut dyn Sink,
         (headers, is_partial, bytes, fabric): (&mut HeaderMap, bool, u64, Transports),
     ) -> S3Result<Option<String>> {
         let owner = requester(request)?.access_key;

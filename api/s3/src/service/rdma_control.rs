@@ -1,21 +1,21 @@
 //! The control requests of S3 over RDMA by HTTP headers: connect and disconnect, prepare, ready and cancel.
 //!
 //! Their paths name no bucket, so they go to a service of their own, which takes any path and ends here; the signature is verified there as
-//! everywhere, over every `x-amz-*` header, and sessions are the signer's. What each does is in `crate::rdma::token`.
+//! everywhere, over every `x-amz-*` header, and sessions are the signer's. What each does is in `tenfour_api_rdma::token`.
 
 use super::rdma_body::{count_refusal, moved};
 use super::translate;
-use crate::http::body::buffered::verify;
-use crate::http::body::expected::Expected;
-use crate::http::errors::{self, Refusal, s3};
-use crate::http::query::{Query, percent_decode};
-use crate::http::request::auth::bucket_name;
-use crate::ops::encryption::{Encrypting, Sought, unlock};
-use crate::ops::reading::{admitted, open};
-use crate::ops::requester::{Requester, Wants};
-use crate::ops::{Backend, actions, facts, upload};
-use crate::rdma::token::{Agreed, Checks, TokenRefusal, Tokens};
-use crate::transfer::{Destination, ReadError, Wanted};
+use crate::body::buffered::verify;
+use crate::body::expected::Expected;
+use crate::errors::{self, Refusal, s3};
+use crate::query::{Query, percent_decode};
+use crate::request::auth::bucket_name;
+use tenfour_ops::encryption::{Encrypting, Sought, unlock};
+use tenfour_ops::reading::{admitted, open};
+use tenfour_ops::requester::{Requester, Wants};
+use tenfour_ops::{Backend, actions, facts, upload};
+use tenfour_api_rdma::token::{Agreed, Checks, TokenRefusal, Tokens};
+use tenfour_ops::transfer::{Destination, ReadError, Wanted};
 use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue, TRANSFER_ENCODING};
 use hyper::http::Extensions;
 use hyper::{HeaderMap, Method, StatusCode, Uri};
@@ -45,8 +45,8 @@ impl NameValidation for AnyName {
 }
 
 /// Answers control requests.
-pub struct Control<B> {
-    backend: B,
+pub struct Control {
+    backend: Arc<dyn Backend>,
     tokens: Arc<Tokens>,
 }
 
@@ -80,7 +80,7 @@ impl Lookup for SingleHeaders<'_> {
 }
 
 #[async_trait::async_trait]
-impl<B: Backend> S3Route for Control<B> {
+impl S3Route for Control {
     fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
         true
     }
@@ -105,9 +105,9 @@ impl<B: Backend> S3Route for Control<B> {
     }
 }
 
-impl<B: Backend> Control<B> {
+impl Control {
     /// Over a backend.
-    pub fn new(backend: B, tokens: Arc<Tokens>) -> Self {
+    pub fn new(backend: Arc<dyn Backend>, tokens: Arc<Tokens>) -> Self {
         Self { backend, tokens }
     }
 
@@ -159,15 +159,15 @@ impl<B: Backend> Control<B> {
         let prepare = Prepare::read(headers).map_err(refused)?;
         let target = Target::of(&prepare)?;
         let wants = target.wants(requester, prepare.op)?;
-        let wants = admitted(&self.backend, wants, Some(&target.key), target.version).await?;
+        let wants = admitted(&*self.backend, wants, Some(&target.key), target.version).await?;
         if let Some(reason) = self.tokens.unavailable() {
             return Err(TokenRefusal::NotSupported(reason).into());
         }
         match (prepare.op, target.part) {
             (Op::Get, _) => {
                 let mut known =
-                    open(&self.backend, &wants, &target.key, target.version, Wanted::Head).await?;
-                unlock(&self.backend, &wants, &mut known, None, Sought::Description).await?;
+                    open(&*self.backend, &wants, &target.key, target.version, Wanted::Head).await?;
+                unlock(&*self.backend, &wants, &mut known, None, Sought::Description).await?;
                 let size = known.manifest.size;
                 if prepare.offset + prepare.bytes > size {
                     return Err(ReadError::Range { size }.into());
@@ -216,12 +216,12 @@ impl<B: Backend> Control<B> {
     ) -> Result<(HeaderMap, String), Refusal> {
         let Prepare { bytes, offset, .. } = *agreed.prepare();
         let wanted = Wanted::From(offset, Some(offset + bytes));
-        let mut reading = open(&self.backend, wants, &target.key, target.version, wanted).await?;
+        let mut reading = open(&*self.backend, wants, &target.key, target.version, wanted).await?;
         if reading.range != (offset, offset + bytes) {
             return Err(ReadError::Range { size: reading.manifest.size }.into());
         }
-        unlock(&self.backend, wants, &mut reading, None, Sought::Bytes).await?;
-        agreed.deliver(&mut reading.body, bytes).await?;
+        unlock(&*self.backend, wants, &mut reading, None, Sought::Bytes).await?;
+        agreed.deliver(&mut *reading.body, bytes).await?;
         let counters = self.tokens.counters();
         counters.gets.fetch_add(1, Ordering::Relaxed);
         let etag = format!("\"{}\"", reading.manifest.etag);
@@ -241,7 +241,7 @@ impl<B: Backend> Control<B> {
                 (Destination::Part { key: target.key, upload, number }, kind, encrypting)
             }
             None => {
-                let encrypting = Encrypting::new(&self.backend, wants, None).await?;
+                let encrypting = Encrypting::new(&*self.backend, wants, None).await?;
                 let (mut headers, precondition) = (Headers::default(), Precondition::None);
                 encrypting.mark(&mut headers);
                 let to = Destination::Object { key: target.key, headers, precondition };
@@ -249,7 +249,7 @@ impl<B: Backend> Control<B> {
             }
         };
         let mut source = agreed.receive(Checks { kept: vec![kind], ..Checks::default() }).await?;
-        let stored = encrypting.store(&self.backend, wants, to, &mut source).await;
+        let stored = encrypting.store(&*self.backend, wants, to, &mut source).await;
         let stored = stored.map_err(|error| source.refusal(error))?;
         let counters = self.tokens.counters();
         counters.puts.fetch_add(1, Ordering::Relaxed);
@@ -264,9 +264,9 @@ impl<B: Backend> Control<B> {
         key: &ObjectKey,
         id: UploadId,
     ) -> Result<(ChecksumKind, Encrypting), Refusal> {
-        let view = upload::parts(&self.backend, wants, key, id, 0, 1).await?.upload;
+        let view = upload::parts(&*self.backend, wants, key, id, 0, 1).await?.upload;
         let kind = upload::kept_kind(&view, None)?;
-        Ok((kind, Encrypting::part(&self.backend, wants, &view.headers, None).await?))
+        Ok((kind, Encrypting::part(&*self.backend, wants, &view.headers, None).await?))
     }
 }
 

@@ -4,18 +4,18 @@ use super::encryption::answered;
 use super::operations::{Operations, header, wants};
 use super::rdma_body::{Carrier, carrier};
 use super::translate;
-use crate::http::body::expected::print;
-use crate::http::errors::{self, s3};
-use crate::http::query::Query;
-use crate::http::request::normalize::as_sent;
-use crate::http::response::headers::{Answer, Partial, transport};
-use crate::keys::CustomerKey;
-use crate::ops::conditions::Conditions;
-use crate::ops::lifecycle::Subject;
-use crate::ops::reading::{Asked, Known, Opened};
-use crate::ops::requester::{Requester, Wants};
-use crate::ops::{Backend, checksum, reading};
-use crate::transfer::{ReadError, Reading, Sink, Wanted};
+use crate::body::expected::print;
+use crate::errors::{self, s3};
+use crate::query::Query;
+use crate::request::normalize::as_sent;
+use crate::response::headers::{Answer, Partial, transport};
+use tenfour_kms::CustomerKey;
+use tenfour_ops::conditions::Conditions;
+use tenfour_ops::lifecycle::Subject;
+use tenfour_ops::reading::{Asked, Known, Opened};
+use tenfour_ops::requester::{Requester, Wants};
+use tenfour_ops::{checksum, reading};
+use tenfour_ops::transfer::{ReadError, Reading, Sink, Wanted};
 use bytes::Bytes;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
@@ -50,14 +50,14 @@ fn asked<T>(
 }
 
 /// The object, or 304.
-fn opened<B>(opened: Opened<B>) -> S3Result<(Wanted, Reading<B>)> {
+fn opened(opened: Opened) -> S3Result<(Wanted, Reading)> {
     match opened {
         Opened::Reading(wanted, reading) => Ok((wanted, reading)),
         Opened::NotModified(known) => Err(not_modified(&known)),
     }
 }
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     pub(super) async fn on_get_object(
         &self,
         request: S3Request<GetObjectInput>,
@@ -76,7 +76,7 @@ impl<B: Backend> Operations<B> {
         let version = input.version_id.as_ref();
         let asked = asked(&request, input.range, input.part_number, version, conditions, customer)?;
         let carrier = carrier(as_sent(&request))?;
-        let (wanted, reading) = opened(asked.get(&self.backend, &wants, &key).await.map_err(s3)?)?;
+        let (wanted, reading) = opened(asked.get(&*self.backend, &wants, &key).await.map_err(s3)?)?;
         let Reading { manifest, attributes, version_id, parts, range, transports, mut body } = reading;
         let answer = Answer {
             manifest: &manifest,
@@ -101,7 +101,7 @@ impl<B: Backend> Operations<B> {
         let (declined, is_delivered) = match carrier {
             Carrier::Rdma(memory) => {
                 let answer = (&mut headers, content_range.is_some(), range.1 - range.0, transports);
-                let declined = Box::pin(self.deliver(&request, &memory, &mut body, answer)).await?;
+                let declined = Box::pin(self.deliver(&request, &memory, &mut *body, answer)).await?;
                 let is_delivered = declined.is_none();
                 (declined, is_delivered)
             }
@@ -135,7 +135,7 @@ impl<B: Backend> Operations<B> {
         let version = input.version_id.as_ref();
         let asked = asked(&request, input.range, input.part_number, version, conditions, customer)?;
         let asked = Asked { checksums: input.checksum_mode.is_some(), ..asked };
-        let (wanted, reading) = opened(asked.head(&self.backend, &wants, &key).await.map_err(s3)?)?;
+        let (wanted, reading) = opened(asked.head(&*self.backend, &wants, &key).await.map_err(s3)?)?;
         let Reading { manifest, attributes, version_id, parts, range, body, .. } = reading;
         drop(body);
         let range = match wanted {
@@ -184,7 +184,7 @@ impl<B: Backend> Operations<B> {
         };
         let after = parts.first().map_or(0, |part| part.number.saturating_sub(1));
         let page =
-            reading::parts(&self.backend, wants, key, (manifest.version, attributes.id), after, 1).await;
+            reading::parts(&*self.backend, wants, key, (manifest.version, attributes.id), after, 1).await;
         let checksums = page.map_err(s3)?.parts.into_iter().flat_map(|part| part.checksums);
         let of_kind = checksums.filter(|checksum| checksum.kind == composite.kind);
         let headers = of_kind.flat_map(|sum| {
@@ -237,13 +237,13 @@ fn replaced(uri: &Uri, who: &Requester) -> S3Result<Vec<(&'static str, String)>>
 }
 
 /// The bytes, the first of which are there before the head is sent: an object that cannot be read is answered with an error.
-async fn begun<S: Sink + 'static>(mut sink: S) -> S3Result<StreamingBlob> {
+async fn begun(mut sink: Box<dyn Sink>) -> S3Result<StreamingBlob> {
     let first = sink.next().await.transpose().map_err(s3)?;
     Ok(stream(first, sink))
 }
 
 /// The bytes as they come; an error breaks the connection, since the length was announced.
-fn stream<S: Sink + 'static>(first: Option<Bytes>, sink: S) -> StreamingBlob {
+fn stream(first: Option<Bytes>, sink: Box<dyn Sink>) -> StreamingBlob {
     let frames = futures::stream::unfold((first, Some(sink)), |(first, sink)| async move {
         let mut sink = sink?;
         let next = match first {

@@ -2,11 +2,11 @@
 
 use super::operations::{Operations, wants};
 use super::translate;
-use crate::http::errors::{self, Refusal, custom, s3};
-use crate::ops::reading::open;
-use crate::ops::requester::Wants;
-use crate::ops::{Backend, amend, attributes, buckets, dates, facts, retention};
-use crate::transfer::Wanted;
+use crate::errors::{self, Refusal, custom, s3};
+use tenfour_ops::reading::open;
+use tenfour_ops::requester::Wants;
+use tenfour_ops::{amend, attributes, buckets, dates, facts, retention};
+use tenfour_ops::transfer::Wanted;
 use hyper::HeaderMap;
 use s3s::dto::{
     self, GetObjectLegalHoldInput, GetObjectLegalHoldOutput, GetObjectLockConfigurationInput,
@@ -25,13 +25,13 @@ use tenfour_types::{Attributes, Retention, RetentionMode};
 const DAYS_MAX: i32 = 36_500;
 const YEARS_MAX: i32 = 100;
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     pub(super) async fn on_get_object_lock_configuration(
         &self,
         request: S3Request<GetObjectLockConfigurationInput>,
     ) -> S3Result<S3Response<GetObjectLockConfigurationOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&self.backend, &wants).await.map_err(s3)?;
+        let settings = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
         let lock = settings.object_lock.ok_or_else(|| {
             let text = "Object Lock configuration does not exist for this bucket";
             s3(custom("ObjectLockConfigurationNotFoundError", 404, text))
@@ -49,7 +49,7 @@ impl<B: Backend> Operations<B> {
     ) -> S3Result<S3Response<PutObjectLockConfigurationOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
         let lock = lock(request.input.object_lock_configuration.unwrap_or_default()).map_err(s3)?;
-        buckets::change(&self.backend, &wants, BucketChange::ObjectLock(lock)).await.map_err(s3)?;
+        buckets::change(&*self.backend, &wants, BucketChange::ObjectLock(lock)).await.map_err(s3)?;
         Ok(S3Response::new(PutObjectLockConfigurationOutput::default()))
     }
 
@@ -86,12 +86,12 @@ impl<B: Backend> Operations<B> {
             }
             _ => wants,
         };
-        retention::must_lock(&self.backend, &wants).await.map_err(s3)?;
+        retention::must_lock(&*self.backend, &wants).await.map_err(s3)?;
         let retention = retention.map_err(s3)?;
         let bypass = input.bypass_governance_retention == Some(true);
         let key = translate::key(&input.key).map_err(s3)?;
         let version = translate::version(input.version_id.as_deref()).map_err(s3)?;
-        retention::set(&self.backend, &wants, &key, version, retention, bypass).await.map_err(s3)?;
+        retention::set(&*self.backend, &wants, &key, version, retention, bypass).await.map_err(s3)?;
         Ok(S3Response::new(PutObjectRetentionOutput::default()))
     }
 
@@ -119,21 +119,21 @@ impl<B: Backend> Operations<B> {
         let status = input.legal_hold.and_then(|hold| hold.status);
         let told = status.as_ref().map(ObjectLockLegalHoldStatus::as_str);
         let wants = wants.knowing(facts::of_headers(|name| told.filter(|_| name == attributes::LEGAL_HOLD)));
-        retention::must_lock(&self.backend, &wants).await.map_err(s3)?;
+        retention::must_lock(&*self.backend, &wants).await.map_err(s3)?;
         let is_held = status.and_then(|status| attributes::read_hold(status.as_str()).ok());
         let change = AttributeChange::LegalHold(is_held.ok_or_else(|| s3(malformed()))?);
         let key = translate::key(&input.key).map_err(s3)?;
         let version = translate::version(input.version_id.as_deref()).map_err(s3)?;
-        amend::version(&self.backend, &wants, &key, version, change).await.map_err(s3)?;
+        amend::version(&*self.backend, &wants, &key, version, change).await.map_err(s3)?;
         Ok(S3Response::new(PutObjectLegalHoldOutput::default()))
     }
 
     /// What belongs to a version in a bucket with object lock.
     async fn lockable(&self, wants: &Wants, key: &str, version: Option<&str>) -> S3Result<Attributes> {
-        retention::must_lock(&self.backend, wants).await.map_err(s3)?;
+        retention::must_lock(&*self.backend, wants).await.map_err(s3)?;
         let key = translate::key(key).map_err(s3)?;
         let version = translate::version(version).map_err(s3)?;
-        let reading = open(&self.backend, wants, &key, version, Wanted::Head).await.map_err(s3)?;
+        let reading = open(&*self.backend, wants, &key, version, Wanted::Head).await.map_err(s3)?;
         Ok(reading.attributes)
     }
 }

@@ -2,9 +2,9 @@
 //! answered as S3 does, since tools that manage buckets ask for all of it.
 
 use super::operations::{Operations, wants};
-use crate::http::errors::{self, Refusal, custom, s3};
-use crate::ops::requester::Wants;
-use crate::ops::{Backend, buckets};
+use crate::errors::{self, Refusal, custom, s3};
+use tenfour_ops::requester::Wants;
+use tenfour_ops::{buckets};
 use s3s::dto::{
     AccelerateConfiguration, BucketAccelerateStatus, GetBucketAccelerateConfigurationInput,
     GetBucketAccelerateConfigurationOutput, GetBucketRequestPaymentInput, GetBucketRequestPaymentOutput,
@@ -45,7 +45,7 @@ pub(super) const REPORTS: Refused = (
     "Analytics, inventories, metrics and tiers of buckets are not supported: the cluster's own metrics and listings tell what is stored.",
 );
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     /// Answers so, whatever is asked.
     pub(super) async fn refused<I, O>(
         &self,
@@ -64,13 +64,13 @@ impl<B: Backend> Operations<B> {
     }
 
     pub(super) async fn setting(&self, wants: &Wants, name: &str) -> S3Result<Option<String>> {
-        let settings = buckets::settings(&self.backend, wants).await.map_err(s3)?;
+        let settings = buckets::settings(&*self.backend, wants).await.map_err(s3)?;
         Ok(settings.documents.get(name).cloned())
     }
 
     pub(super) async fn set(&self, wants: &Wants, name: &str, text: String) -> S3Result<()> {
         let change = BucketChange::Document { name: name.to_owned(), text: Some(text) };
-        buckets::change(&self.backend, wants, change).await.map_err(s3)
+        buckets::change(&*self.backend, wants, change).await.map_err(s3)
     }
 
     pub(super) async fn on_get_bucket_accelerate_configuration(

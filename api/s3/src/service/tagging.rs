@@ -3,12 +3,12 @@
 use super::operations::{Operations, wants};
 use super::settings::{parsed, written};
 use super::translate;
-use crate::http::errors::{self, Refusal, s3};
-use crate::ops::attributes::{BUCKET_TAGS_MAX, OBJECT_TAGS_MAX, check_tags};
-use crate::ops::reading::open;
-use crate::ops::requester::Wants;
-use crate::ops::{Backend, amend, buckets, facts};
-use crate::transfer::Wanted;
+use crate::errors::{self, Refusal, s3};
+use tenfour_ops::attributes::{BUCKET_TAGS_MAX, OBJECT_TAGS_MAX, check_tags};
+use tenfour_ops::reading::open;
+use tenfour_ops::requester::Wants;
+use tenfour_ops::{amend, buckets, facts};
+use tenfour_ops::transfer::Wanted;
 use s3s::dto::{
     DeleteBucketTaggingInput, DeleteBucketTaggingOutput, DeleteObjectTaggingInput, DeleteObjectTaggingOutput,
     GetBucketTaggingInput, GetBucketTaggingOutput, GetObjectTaggingInput, GetObjectTaggingOutput,
@@ -22,7 +22,7 @@ use tenfour_metadata::api::index::AttributeChange;
 /// The document with a bucket's tags.
 pub(super) const TAGGING: &str = "tagging";
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     pub(super) async fn on_get_object_tagging(
         &self,
         request: S3Request<GetObjectTaggingInput>,
@@ -30,7 +30,7 @@ impl<B: Backend> Operations<B> {
         let wants = wants(&request, &request.input.bucket)?;
         let key = translate::key(&request.input.key).map_err(s3)?;
         let version = translate::version(request.input.version_id.as_deref()).map_err(s3)?;
-        let found = open(&self.backend, &wants, &key, version, Wanted::Head).await.map_err(s3)?;
+        let found = open(&*self.backend, &wants, &key, version, Wanted::Head).await.map_err(s3)?;
         let tag = |(name, value)| Tag { key: Some(name), value: Some(value) };
         Ok(S3Response::new(GetObjectTaggingOutput {
             tag_set: found.attributes.tags.into_iter().map(tag).collect(),
@@ -69,7 +69,7 @@ impl<B: Backend> Operations<B> {
     ) -> S3Result<Option<String>> {
         let key = translate::key(key).map_err(s3)?;
         let version = translate::version(version).map_err(s3)?;
-        let changed = amend::version(&self.backend, wants, &key, version, AttributeChange::Tags(tags)).await;
+        let changed = amend::version(&*self.backend, wants, &key, version, AttributeChange::Tags(tags)).await;
         Ok(changed.map_err(s3)?.map(|id| id.to_string()))
     }
 
@@ -78,7 +78,7 @@ impl<B: Backend> Operations<B> {
         request: S3Request<GetBucketTaggingInput>,
     ) -> S3Result<S3Response<GetBucketTaggingOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&self.backend, &wants).await.map_err(s3)?;
+        let settings = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
         let text = settings
             .documents
             .get(TAGGING)
@@ -108,7 +108,7 @@ impl<B: Backend> Operations<B> {
 
     async fn keep_bucket_tags(&self, wants: &Wants, text: Option<String>) -> S3Result<()> {
         let change = BucketChange::Document { name: TAGGING.to_owned(), text };
-        buckets::change(&self.backend, wants, change).await.map_err(s3)
+        buckets::change(&*self.backend, wants, change).await.map_err(s3)
     }
 }
 

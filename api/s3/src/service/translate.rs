@@ -1,11 +1,11 @@
 //! Between the S3 library's types and ours.
 
-use crate::http::body::expected::{parse, print};
-use crate::http::errors::{self, Refusal};
-use crate::http::response::headers::date;
-use crate::ops::checksum;
-use crate::ops::conditions::{Conditions, IfRange, Tag, parse_etag};
-use crate::transfer::Wanted;
+use crate::body::expected::{parse, print};
+use crate::errors::{self, Refusal};
+use crate::response::headers::date;
+use tenfour_ops::checksum;
+use tenfour_ops::conditions::{Conditions, IfRange, Tag, parse_etag};
+use tenfour_ops::transfer::Wanted;
 use hyper::HeaderMap;
 use hyper::header::{self, HeaderName};
 use s3s::S3ErrorCode;
@@ -33,7 +33,7 @@ pub fn version(text: Option<&str>) -> Result<Option<VersionRef>, Refusal> {
 
 /// An upload's id; one that none could be is one that is not there.
 pub fn upload(text: &str) -> Result<UploadId, Refusal> {
-    text.parse().map_err(|_| crate::ops::OpError::NoSuchUpload.into())
+    text.parse().map_err(|_| tenfour_ops::OpError::NoSuchUpload.into())
 }
 
 /// A part's number, 1 to 10,000.

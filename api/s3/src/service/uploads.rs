@@ -4,21 +4,21 @@ use super::encryption::answered;
 use super::objects::origin;
 use super::operations::{Operations, wants};
 use super::translate::{self, ChecksumFields, algorithm, announced, checksum_type, etag, timestamp};
-use crate::http::body::expected::{Expected, refuse_transient};
-use crate::http::errors::{self, s3};
-use crate::http::request::headers::kept;
-use crate::http::request::normalize::as_sent;
-use crate::http::response::headers;
-use crate::http::response::xml::BegunEarly;
-use crate::http::response::xml::repeated;
-use crate::ops::conditions::parse_etag;
-use crate::ops::copy::{Origin, Target};
-use crate::ops::encryption::asked::{BUCKET_KEY, KEY_ID, METHOD, OF_SOURCE};
-use crate::ops::encryption::{Encrypting, tells_checksums, told};
-use crate::ops::requester::{Visitor, Wants};
-use crate::ops::upload::{self, Completed, Completion, Named};
-use crate::ops::{Backend, OpError, now_ms, retention};
-use crate::transfer::{Destination, Wanted};
+use crate::body::expected::{Expected, refuse_transient};
+use crate::errors::{self, s3};
+use crate::request::headers::kept;
+use crate::request::normalize::as_sent;
+use crate::response::headers;
+use crate::response::xml::BegunEarly;
+use crate::response::xml::repeated;
+use tenfour_ops::conditions::parse_etag;
+use tenfour_ops::copy::{Origin, Target};
+use tenfour_ops::encryption::asked::{BUCKET_KEY, KEY_ID, METHOD, OF_SOURCE};
+use tenfour_ops::encryption::{Encrypting, tells_checksums, told};
+use tenfour_ops::requester::{Visitor, Wants};
+use tenfour_ops::upload::{self, Completed, Completion, Named};
+use tenfour_ops::{OpError, now_ms, retention};
+use tenfour_ops::transfer::{Destination, Wanted};
 use s3s::dto::{
     AbortMultipartUploadInput, AbortMultipartUploadOutput, CompleteMultipartUploadInput,
     CompleteMultipartUploadOutput, CompletedPart, CopyPartResult, CreateMultipartUploadInput,
@@ -34,7 +34,7 @@ use tenfour_types::{Attributes, Manifest, ObjectKey, Scaled, UploadId, VersionRe
 /// if any, then stands in that body, as S3 has it.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     pub(super) async fn on_create_multipart_upload(
         &self,
         request: S3Request<CreateMultipartUploadInput>,
@@ -42,15 +42,15 @@ impl<B: Backend> Operations<B> {
         let wants = wants(&request, &request.input.bucket)?;
         let mut headers = kept(as_sent(&request)).map_err(s3)?;
         refuse_transient(&request.headers).map_err(s3)?;
-        retention::admit(&self.backend, &wants, &headers).await.map_err(s3)?;
+        retention::admit(&*self.backend, &wants, &headers).await.map_err(s3)?;
         self.give_acl(&wants, as_sent(&request), &mut headers).await?;
         let asked = self.asked_encryption(&request.extensions, as_sent(&request))?;
-        let encrypting = Encrypting::new(&self.backend, &wants, asked).await.map_err(s3)?;
+        let encrypting = Encrypting::new(&*self.backend, &wants, asked).await.map_err(s3)?;
         let input = request.input;
         let key = translate::key(&input.key).map_err(s3)?;
         let checksum =
             announced(input.checksum_algorithm.as_ref(), input.checksum_type.as_ref()).map_err(s3)?;
-        let created = upload::create(&self.backend, &wants, &key, headers, &encrypting, checksum).await;
+        let created = upload::create(&*self.backend, &wants, &key, headers, &encrypting, checksum).await;
         let id = created.map_err(s3)?;
         let (abort_date, abort_rule_id) = self.abort_of(&wants, &key, now_ms()).unzip();
         let output = CreateMultipartUploadOutput {
@@ -79,7 +79,7 @@ impl<B: Backend> Operations<B> {
         let kind = upload::kept_kind(&view, chosen).map_err(s3)?;
         let customer = self.key_to_read(&request)?;
         let encrypting =
-            Encrypting::part(&self.backend, &wants, &view.headers, customer).await.map_err(s3)?;
+            Encrypting::part(&*self.backend, &wants, &view.headers, customer).await.map_err(s3)?;
         let to = Destination::Part { key, upload, number };
         let (stored, mut headers) = self.store(&request, &wants, (to, &encrypting), &[kind]).await?;
         headers.extend(answered(encrypting.told()));
@@ -97,7 +97,7 @@ impl<B: Backend> Operations<B> {
     }
 
     async fn upload(&self, wants: &Wants, key: &ObjectKey, upload: UploadId) -> S3Result<UploadView> {
-        let view = upload::parts(&self.backend, wants, key, upload, 0, 1).await.map_err(s3)?;
+        let view = upload::parts(&*self.backend, wants, key, upload, 0, 1).await.map_err(s3)?;
         Ok(view.upload)
     }
 
@@ -125,7 +125,7 @@ impl<B: Backend> Operations<B> {
         let kind = upload::kept_kind(&view, None).map_err(s3)?;
         let customer = self.key_to_read(&request)?;
         let encrypting =
-            Encrypting::part(&self.backend, &wants, &view.headers, customer).await.map_err(s3)?;
+            Encrypting::part(&*self.backend, &wants, &view.headers, customer).await.map_err(s3)?;
         let target = |manifest: &Manifest, _: &Attributes| {
             if range.is_some_and(|(_, end)| end > manifest.size) {
                 let text =
@@ -134,7 +134,7 @@ impl<B: Backend> Operations<B> {
             }
             Ok(Target { destination: Destination::Part { key, upload, number }, kept: vec![kind] })
         };
-        let copied = self.copies.run(&self.backend, &origin, &wants, &encrypting, target).await;
+        let copied = self.copies.run(&*self.backend, &origin, &wants, &encrypting, target).await;
         let (stored, source) = copied.map_err(s3)?;
         let sums = ChecksumFields::new(&stored.summary.checksums);
         let result = CopyPartResult {
@@ -169,7 +169,7 @@ impl<B: Backend> Operations<B> {
         let this = self.clone();
         let mut completing = Box::pin(async move {
             let mut done =
-                upload::complete(&this.backend, &wants, &key, id, &completion).await.map_err(s3)?;
+                upload::complete(&*this.backend, &wants, &key, id, &completion).await.map_err(s3)?;
             if done.checksum.is_none() {
                 this.recall(&wants, &key, &mut done).await;
             }
@@ -196,7 +196,7 @@ impl<B: Backend> Operations<B> {
         let found = self.backend.get(&Visitor(wants), key, version, Wanted::Head).await;
         if let Some(found) = found.ok().filter(|found| found.manifest.etag == done.etag) {
             done.encryption = found.attributes.encryption;
-            if tells_checksums(&self.backend, wants, done.encryption.as_deref()) {
+            if tells_checksums(&*self.backend, wants, done.encryption.as_deref()) {
                 done.checksum = found.manifest.checksums.first().cloned();
             }
         }
@@ -214,7 +214,7 @@ impl<B: Backend> Operations<B> {
         {
             return Err(s3(OpError::PreconditionFailed));
         }
-        upload::abort(&self.backend, &wants, &key, upload).await.map_err(s3)?;
+        upload::abort(&*self.backend, &wants, &key, upload).await.map_err(s3)?;
         Ok(S3Response::new(AbortMultipartUploadOutput::default()))
     }
 }

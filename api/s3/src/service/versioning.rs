@@ -3,10 +3,10 @@
 use super::listings::{Writing, delimiter, some};
 use super::operations::{Operations, wants};
 use super::translate::{self, algorithm, etag, timestamp};
-use crate::http::errors::{self, s3};
-use crate::http::response::xml::VersionOrder;
-use crate::ops::listing::{self, Page};
-use crate::ops::{Backend, attributes, buckets};
+use crate::errors::{self, s3};
+use crate::response::xml::VersionOrder;
+use tenfour_ops::listing::{self, Page};
+use tenfour_ops::{attributes, buckets};
 use s3s::dto::{
     BucketVersioningStatus, CommonPrefix, DeleteMarkerEntry, GetBucketVersioningInput,
     GetBucketVersioningOutput, ListObjectVersionsInput, ListObjectVersionsOutput, ListObjectsInput,
@@ -18,14 +18,14 @@ use tenfour_metadata::api::cluster::BucketChange;
 use tenfour_metadata::api::index::{VersionEntry, VersionListEntry};
 use tenfour_types::{VersionId, Versioning};
 
-impl<B: Backend> Operations<B> {
+impl Operations {
     /// The answer of a bucket where versioning was never enabled is empty.
     pub(super) async fn on_get_bucket_versioning(
         &self,
         request: S3Request<GetBucketVersioningInput>,
     ) -> S3Result<S3Response<GetBucketVersioningOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&self.backend, &wants).await.map_err(s3)?;
+        let settings = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
         let status = match settings.versioning {
             Versioning::Off => None,
             Versioning::Enabled => Some(BucketVersioningStatus::ENABLED),
@@ -54,7 +54,7 @@ impl<B: Backend> Operations<B> {
             }
         };
         let change = BucketChange::Versioning(versioning);
-        buckets::change(&self.backend, &wants, change).await.map_err(s3)?;
+        buckets::change(&*self.backend, &wants, change).await.map_err(s3)?;
         Ok(S3Response::new(PutBucketVersioningOutput::default()))
     }
 
@@ -63,7 +63,7 @@ impl<B: Backend> Operations<B> {
         request: S3Request<ListObjectVersionsInput>,
     ) -> S3Result<S3Response<ListObjectVersionsOutput>> {
         let wants = wants(&request, &request.input.bucket)?;
-        let bucket = wants.bucket_now(&self.backend).await.map_err(s3)?;
+        let bucket = wants.bucket_now(&*self.backend).await.map_err(s3)?;
         let input = request.input.clone();
         if self.backend.config().settings_of(bucket.id).versioning == Versioning::Off {
             let listed = self.only_versions(request).await?;
@@ -88,7 +88,7 @@ impl<B: Backend> Operations<B> {
             most,
         };
         let after = key.map(|key| (key, version));
-        let found = listing::versions(&self.backend, &wants, &page, after).await.map_err(s3)?;
+        let found = listing::versions(&*self.backend, &wants, &page, after).await.map_err(s3)?;
         let owner = self.owner_of(&bucket);
 
         let next = found.entries.last().filter(|_| found.more).map(|last| match last {

@@ -5,7 +5,7 @@ use crate::connect::{ClusterArguments, connect};
 use anyhow::Result;
 use serde_json::{Value, json};
 use tenfour_access::policy::Finding;
-use tenfour_gateway::ops::policy_check::findings;
+use tenfour_ops::policy_check::findings;
 
 /// Options of `tenfour admin check-policies`.
 #[derive(clap::Args, Clone, Debug)]

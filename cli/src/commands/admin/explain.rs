@@ -5,8 +5,8 @@ use crate::connect::{ClusterArguments, connect};
 use anyhow::Result;
 use serde_json::json;
 use tenfour_access::Decision;
-use tenfour_gateway::ops::explain::{Asked, check_key, explain};
-use tenfour_gateway::ops::requester::Verdict;
+use tenfour_ops::explain::{Asked, check_key, explain};
+use tenfour_ops::requester::Verdict;
 
 /// Options of `tenfour admin explain`.
 #[derive(clap::Args, Clone, Debug)]

@@ -8,7 +8,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tenfour_gateway::keys::id_of;
+use tenfour_kms::id_of;
 use tenfour_metadata::Metadata;
 use tenfour_metadata::api::Bucket;
 use tenfour_metadata::api::index::{VersionEntry, VersionListEntry, VersionsRequest};

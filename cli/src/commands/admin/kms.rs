@@ -10,12 +10,12 @@ use anyhow::{Context, Result, bail};
 use std::io::{Write, stdin, stdout};
 use std::path::PathBuf;
 use std::time::Duration;
-use tenfour_gateway::keys::deletion::delete_after;
-use tenfour_gateway::keys::home::{Home as _, change};
-use tenfour_gateway::keys::keyring::{DEFAULT_KEY, Documents, KeyState, Keyring, NOT_YET, RingKey};
-use tenfour_gateway::keys::master::MasterKey;
-use tenfour_gateway::keys::service::Services;
-use tenfour_gateway::keys::{KeyError, KeysConfig, now_s};
+use tenfour_kms::deletion::delete_after;
+use tenfour_kms::home::{Home as _, change};
+use tenfour_kms::keyring::{DEFAULT_KEY, Documents, KeyState, Keyring, NOT_YET, RingKey};
+use tenfour_kms::master::MasterKey;
+use tenfour_kms::service::Services;
+use tenfour_kms::{KeyError, KeysConfig, now_s};
 use tenfour_metadata::Metadata;
 
 /// As long as Amazon's.

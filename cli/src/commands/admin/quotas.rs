@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_gateway::ops::requester::directory;
+use tenfour_ops::requester::directory;
 use tenfour_metadata::api::cluster::{BucketChange, IdentityChange, Quota};
 use tenfour_metadata::api::index::Usage;
 use tenfour_metadata::api::{Bucket, ClusterCommand, ClusterRefusal, Config};

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use std::collections::BTreeMap;
-use tenfour_gateway::counters::{OperationFigures, RequestFigures, SlowRequest};
+use tenfour_ops::counters::{OperationFigures, RequestFigures, SlowRequest};
 use tenfour_types::figures::{DiskFigures, ReplicaFigures, Times};
 use tenfour_types::{NodeId, TargetId};
 use tokio::time::Instant;
@@ -213,7 +213,7 @@ fn slow_from(all: &[f64]) -> f64 {
 mod tests {
     use super::*;
     use std::time::Duration;
-    use tenfour_gateway::counters::{Carrier, Ended, Operation, Requests};
+    use tenfour_ops::counters::{Carrier, Ended, Operation, Requests};
     use tenfour_types::figures::Histogram;
 
     fn times(count: usize, ms: u64) -> Times {

@@ -3,7 +3,7 @@
 use super::rates::{DiskRate, OperationRate, Rates, ReplicaRate};
 use crate::table;
 use crate::units::ByteSize;
-use tenfour_gateway::counters::SlowRequest;
+use tenfour_ops::counters::SlowRequest;
 
 /// So many disks are shown.
 const DISKS_MAX: usize = 10;

@@ -8,7 +8,7 @@ use super::full::FullTask;
 use super::hold::Hold;
 use super::series::{Series, lost_targets};
 use crate::gateway::Gateway;
-use crate::ops::now_ms;
+use tenfour_ops::now_ms;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tenfour_metadata::api::{BackupSeries, Backups};

@@ -9,10 +9,10 @@ mod backlog;
 mod record;
 mod refusals;
 
-use crate::counters::Counters;
-use crate::events::{EventTargets, SendError};
+use tenfour_ops::counters::Counters;
+use tenfour_outbound::events::{EventTargets, SendError};
 use crate::gateway::Gateway;
-use crate::notification::{DOCUMENT, Rule, Rules, parse_arn};
+use tenfour_ops::notification::{DOCUMENT, Rule, Rules, parse_arn};
 use backlog::{Pace, Turn};
 use futures::future::join_all;
 use refusals::Refusals;

@@ -1,7 +1,7 @@
 //! An event as S3 tells it: <https://docs.aws.amazon.com/AmazonS3/latest/userguide/notification-content-structure.html>.
 
-use crate::notification;
-use crate::ops::dates::iso_date;
+use tenfour_ops::notification;
+use tenfour_ops::dates::iso_date;
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
 use tenfour_metadata::api::index::{Event, EventKind};

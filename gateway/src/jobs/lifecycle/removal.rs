@@ -2,9 +2,9 @@
 
 use super::{Keeper, Stop};
 use crate::commit::CommitError;
-use crate::counters::Counters;
-use crate::ops::lifecycle::{DOCUMENT, Expired, Lifecycle};
-use crate::transfer::{AccessError, Authorise, OpenBucket};
+use tenfour_ops::counters::Counters;
+use tenfour_ops::lifecycle::{DOCUMENT, Expired, Lifecycle};
+use tenfour_ops::transfer::{AccessError, Authorise, OpenBucket};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use tenfour_metadata::api::cluster::BucketSettings;
@@ -105,7 +105,7 @@ impl Keeper {
         match self.gateway.commit(ruled, &key, command).await {
             Ok(IndexDone::VersionDeleted { id: None, .. }) => Ok(false),
             Ok(_) => {
-                crate::counters::count(removal.counter(self.gateway.counters()));
+                tenfour_ops::counters::count(removal.counter(self.gateway.counters()));
                 Ok(true)
             }
             // It was replaced meanwhile, or it is locked, or its bucket is being removed.

@@ -4,8 +4,8 @@
 
 use super::removal::{Removal, Ruled};
 use super::{Keeper, Stop};
-use crate::duties::unreadable;
-use crate::ops::lifecycle::{Rule, Walk};
+use crate::jobs::duties::unreadable;
+use tenfour_ops::lifecycle::{Rule, Walk};
 use futures::{StreamExt as _, TryStreamExt as _};
 use std::sync::atomic::Ordering;
 use std::time::Duration;

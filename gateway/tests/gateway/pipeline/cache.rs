@@ -4,7 +4,7 @@ use crate::support::harness::{Cluster, Root, assert_same, object, pattern, put, 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tenfour_gateway::transfer::{OpenBucket, ReadError, Wanted};
+use tenfour_ops::transfer::{OpenBucket, ReadError, Wanted};
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_metadata::api::{IndexCommand, Precondition};
 use tenfour_types::ObjectKey;

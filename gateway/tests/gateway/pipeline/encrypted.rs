@@ -7,10 +7,7 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_encryption::{DataKey, PLAIN_BYTES, stored_bytes};
-use tenfour_gateway::transfer::{
-    Destination, Digested, OpenBucket, ReadError, Sink as _, Source, SourceError, Stored, Summary, Wanted,
-    WriteError,
-};
+use tenfour_ops::transfer::{Destination, Digested, OpenBucket, ReadError, Sink as _, Source, SourceError, Stored, Summary, Wanted, WriteError};
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_metadata::api::{IndexCommand, Precondition};
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
@@ -25,6 +22,7 @@ const STRIPE_BYTES: usize = STRIPE_DATA_BYTES_MAX / (64 << 10) * PLAIN_BYTES;
 /// A client whose bytes are to be encrypted, and where nodes can look.
 struct Encrypted(Body, DataKey, Range<usize>);
 
+#[async_trait::async_trait]
 impl Source for Encrypted {
     fn size(&self) -> u64 {
         self.0.size()

@@ -2,7 +2,7 @@
 
 use crate::support::harness::{Cluster, Root, assert_same, pattern, put};
 use std::time::{Duration, Instant};
-use tenfour_gateway::transfer::Wanted;
+use tenfour_ops::transfer::Wanted;
 use tenfour_gateway::{Gateway, StartError};
 use tenfour_rdma::{Fabric, Provider};
 use tenfour_types::ObjectKey;

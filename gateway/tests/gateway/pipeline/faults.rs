@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_erasure::{BlockSums, Codec, CodecError, best, block_sums};
 use tenfour_gateway::Gateway;
-use tenfour_gateway::transfer::{OpenBucket, ReadError, Sink as _, Wanted, WriteError};
+use tenfour_ops::transfer::{OpenBucket, ReadError, Sink as _, Wanted, WriteError};
 use tenfour_metadata::api::index::{SEGMENTS_MAX, StripeFate};
 use tenfour_metadata::api::{ClusterCommand, IndexAnswer, IndexCommand, IndexQuery, Precondition};
 use tenfour_node::disk::Faults;

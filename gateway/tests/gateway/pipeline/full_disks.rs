@@ -2,7 +2,7 @@
 
 use crate::support::harness::{Cluster, assert_same, pattern, put};
 use tenfour_gateway::Gateway;
-use tenfour_gateway::transfer::WriteError;
+use tenfour_ops::transfer::WriteError;
 use tenfour_node::disk::Faults;
 use tenfour_placement::Tolerance;
 

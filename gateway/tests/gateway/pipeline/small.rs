@@ -6,7 +6,7 @@ use futures::future::join_all;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tenfour_gateway::Gateway;
-use tenfour_gateway::transfer::{Destination, OpenBucket, ReadError, SourceError, Wanted, WriteError};
+use tenfour_ops::transfer::{Destination, OpenBucket, ReadError, SourceError, Wanted, WriteError};
 use tenfour_metadata::api::{IndexCommand, Precondition};
 use tenfour_node::Node;
 use tenfour_rdma::Provider;

@@ -4,9 +4,7 @@ use crate::support::harness::{Body, Cluster, Root, assert_same, object, pattern,
 use md5::{Digest as _, Md5};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-use tenfour_gateway::transfer::{
-    Destination, OpenBucket, ReadError, Sink as _, SourceError, Wanted, WriteError,
-};
+use tenfour_ops::transfer::{Destination, OpenBucket, ReadError, Sink as _, SourceError, Wanted, WriteError};
 use tenfour_gateway::{EtagKind, Gateway, GatewayConfig};
 use tenfour_metadata::api::{IndexCommand, Precondition};
 use tenfour_rdma::Provider;

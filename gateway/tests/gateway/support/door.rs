@@ -2,13 +2,12 @@
 //! also speak it wrongly.
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use std::time::{Duration, Instant};
 use tenfour_client::native::{Client, ClientConfig};
 use tenfour_gateway::Gateway;
-use tenfour_gateway::doors::open_rdma;
-use tenfour_gateway::ops::Backend;
-use tenfour_gateway::rdma::{DoorStatus, RdmaConfig, RdmaServer};
+use std::sync::Arc;
+use tenfour_ops::Backend;
+use tenfour_api_rdma::{DoorStatus, RdmaConfig, RdmaServer};
 use tenfour_rdma::{
     ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, Frozen, Provider,
     Received,
@@ -44,33 +43,22 @@ fn somewhere() -> (tempfile::TempDir, RdmaConfig) {
 }
 
 impl Door {
-    pub async fn open<B: Backend>(backend: B, change: impl FnOnce(&mut RdmaConfig)) -> Self {
+    pub async fn open(backend: impl Backend, change: impl FnOnce(&mut RdmaConfig)) -> Self {
         let (folder, mut config) = somewhere();
         change(&mut config);
-        let server = RdmaServer::bind(backend, config).await.unwrap();
+        let server = RdmaServer::bind(Arc::new(backend), config).await.unwrap();
         let (endpoints, status) = (server.endpoints(), server.status());
-        Self::run(folder, endpoints, status, |stop| tokio::spawn(server.run(stop)))
-    }
-
-    pub async fn at_gateway(gateway: Gateway) -> Self {
-        let (folder, config) = somewhere();
-        let door = open_rdma(gateway, config).await.unwrap();
-        let (endpoints, status) = (door.at.endpoints.clone(), door.at.status.clone());
-        Self::run(folder, endpoints, status, |stop| tokio::spawn(door.serve(stop)))
-    }
-
-    fn run(
-        folder: tempfile::TempDir,
-        endpoints: Vec<Endpoint>,
-        status: DoorStatus,
-        run: impl FnOnce(BoxFuture<'static, ()>) -> JoinHandle<()>,
-    ) -> Self {
         let mut endpoints = endpoints.into_iter();
         let [shm, tcp] = [(); 2].map(|()| endpoints.next().unwrap());
         let verbs = endpoints.next();
         let (stop, stopped) = oneshot::channel::<()>();
-        let running = run(Box::pin(async move { drop(stopped.await) }));
+        let running = tokio::spawn(server.run(async move { drop(stopped.await) }));
         Self { shm, tcp, verbs, status, _folder: folder, stop, running }
+    }
+
+    pub async fn at_gateway(gateway: Gateway) -> Self {
+        let requests = gateway.counters().requests.clone();
+        Self::open(gateway, |config| config.requests = requests).await
     }
 
     pub fn at(&self, provider: Provider) -> Endpoint {

@@ -2,13 +2,20 @@
 
 use std::net::SocketAddr;
 use tenfour_gateway::Gateway;
-use tenfour_gateway::doors::open_http;
-use tenfour_gateway::http::HttpConfig;
+use std::sync::Arc;
+use tenfour_admin::AdminConfig;
+use tenfour_s3::{HttpConfig, ServeError, Server};
 use tokio::task::JoinHandle;
+
+/// Binds S3 and the admin routes in front of a gateway.
+pub async fn open_http(gateway: Gateway, config: HttpConfig) -> Result<Server, ServeError> {
+    let config = config.with_counters(gateway.counters());
+    Server::bind(Arc::new(gateway), config, &AdminConfig::default()).await
+}
 
 /// Serves on a port of its own until the task is aborted.
 pub async fn serve(gateway: &Gateway) -> (SocketAddr, JoinHandle<()>) {
     let config = HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..HttpConfig::default() };
     let server = open_http(gateway.clone(), config).await.unwrap();
-    (server.at, tokio::spawn(server.serve(std::future::pending())))
+    (server.local_addr(), tokio::spawn(server.run(std::future::pending())))
 }

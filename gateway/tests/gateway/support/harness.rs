@@ -7,10 +7,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_gateway::transfer::{
-    AccessError, Authorise, Destination, Digested, ReadError, Sink, Source, SourceError, Stored, Summary,
-    Wanted, WriteError,
-};
+use tenfour_ops::transfer::{AccessError, Authorise, Destination, Digested, ReadError, Sink, Source, SourceError, Stored, Summary, Wanted, WriteError};
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_metadata::api::cluster::Heartbeat;
 use tenfour_metadata::api::{Bucket, ClusterCommand, Config, IndexAnswer, IndexQuery, Precondition, User};
@@ -296,6 +293,7 @@ impl Body {
     }
 }
 
+#[async_trait::async_trait]
 impl Source for Body {
     fn size(&self) -> u64 {
         self.size

@@ -7,12 +7,13 @@ pub mod harness;
 pub mod model;
 pub mod scripts;
 
+use tenfour_admin::AdminConfig;
 use model::Model;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tenfour_gateway::http::{HttpConfig, Server};
-use tenfour_gateway::ops::pace::Shortage;
-use tenfour_gateway::rdma::token::Tokens;
+use tenfour_s3::{HttpConfig, Server};
+use tenfour_ops::pace::Shortage;
+use tenfour_api_rdma::token::Tokens;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -39,8 +40,12 @@ impl World {
     }
 
     pub async fn over(model: Model, config: HttpConfig) -> Self {
+        Self::with_admin(model, config, &AdminConfig::default()).await
+    }
+
+    pub async fn with_admin(model: Model, config: HttpConfig, admin: &AdminConfig) -> Self {
         let config = HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..config };
-        let server = Server::bind(model.clone(), config).await.unwrap();
+        let server = Server::bind(Arc::new(model.clone()), config, admin).await.unwrap();
         let (address, tokens, shortage) = (server.local_addr(), server.tokens(), server.shortage());
         let (stop, stopped) = oneshot::channel::<()>();
         let running = tokio::spawn(server.run(async move {

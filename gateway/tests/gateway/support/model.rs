@@ -8,15 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tenfour_encryption::DataKey;
-use tenfour_gateway::keys::Keys;
-use tenfour_gateway::ops::attributes::split;
-use tenfour_gateway::ops::encryption::EncryptionRules;
-use tenfour_gateway::ops::{Backend, IndexGroup, OpError};
-use tenfour_gateway::transfer::{
-    Authorise, Destination, Digested, OpenBucket, ReadError, Reading, Sink, Source, SourceError, Stored,
-    Wanted, WriteError,
-};
-use tenfour_gateway::transport::Transports;
+use tenfour_kms::Keys;
+use tenfour_ops::attributes::split;
+use tenfour_ops::encryption::EncryptionRules;
+use tenfour_ops::{Backend, IndexGroup, MakeCommand, MakeQuery, OpError};
+use tenfour_ops::transfer::{Authorise, Destination, Digested, OpenBucket, ReadError, Reading, Sink, Source, SourceError, Stored, Wanted, WriteError};
+use tenfour_ops::transport::Transports;
 use tenfour_metadata::api::cluster::{BucketChange, ClusterDone};
 use tenfour_metadata::api::index::{
     AttributeChange, IndexDone, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
@@ -169,11 +166,11 @@ impl Model {
         bucket: Bucket,
         to: Destination,
         bytes: Vec<u8>,
-        summary: tenfour_gateway::transfer::Summary,
+        summary: tenfour_ops::transfer::Summary,
     ) -> Result<Stored, WriteError> {
         let mut state = self.state.lock();
         let version = state.next();
-        let modified_ms = tenfour_gateway::ops::now_ms();
+        let modified_ms = tenfour_ops::now_ms();
         let (etag, checksums, size) = (summary.etag, summary.checksums.clone(), bytes.len() as u64);
         match to {
             Destination::Object { key, headers, precondition } => {
@@ -198,7 +195,7 @@ impl Model {
         Ok(Stored { version, version_id: None, summary, modified_ms, transports: Transports::default() })
     }
 
-    fn apply<F>(&self, bucket: &OpenBucket, command: F) -> Result<IndexDone, OpError>
+    fn apply<F>(&self, bucket: &OpenBucket, command: &MakeCommand<'_>) -> Result<IndexDone, OpError>
     where
         F: Fn(&OpenBucket, CommandId) -> IndexCommand,
     {
@@ -287,7 +284,7 @@ impl Model {
         OpenBucket::new(bucket, &self.cached.lock())
     }
 
-    fn bucket(&self, who: &dyn Authorise) -> Result<Bucket, tenfour_gateway::transfer::AccessError> {
+    fn bucket(&self, who: &dyn Authorise) -> Result<Bucket, tenfour_ops::transfer::AccessError> {
         let config = self.state.lock().config.clone();
         who.check(&config)
     }
@@ -299,6 +296,7 @@ pub struct ModelBody {
     breaks: bool,
 }
 
+#[async_trait::async_trait]
 impl Sink for ModelBody {
     async fn next(&mut self) -> Option<Result<Bytes, ReadError>> {
         if self.bytes.is_empty() {
@@ -325,9 +323,8 @@ fn range(wanted: Wanted, object: &Object) -> Result<(u64, u64), ReadError> {
     wanted.range_of(size).ok_or(ReadError::Range { size })
 }
 
+#[async_trait::async_trait]
 impl Backend for Model {
-    type Body = ModelBody;
-
     fn keys(&self) -> Arc<Keys> {
         self.keys.clone()
     }
@@ -351,11 +348,11 @@ impl Backend for Model {
         Ok(config)
     }
 
-    async fn put<S: Source>(
+    async fn put(
         &self,
         who: &dyn Authorise,
         to: Destination,
-        source: &mut S,
+        source: &mut dyn Source,
     ) -> Result<Stored, WriteError> {
         let bucket = self.bucket(who)?;
         let mut bytes = Vec::new();
@@ -391,7 +388,7 @@ impl Backend for Model {
         key: &ObjectKey,
         _: Option<VersionRef>,
         wanted: Wanted,
-    ) -> Result<Reading<ModelBody>, ReadError> {
+    ) -> Result<Reading, ReadError> {
         let bucket = self.bucket(who)?;
         let object = self.state.lock().objects.get(&(bucket.id, key.to_string())).cloned();
         let object = object.ok_or(ReadError::NoSuchKey)?;
@@ -403,10 +400,7 @@ impl Backend for Model {
         Ok(Reading { manifest, attributes, version_id: None, parts, range, transports, body })
     }
 
-    async fn commit<F>(&self, who: &dyn Authorise, _: &ObjectKey, command: F) -> Result<IndexDone, OpError>
-    where
-        F: Fn(&OpenBucket, CommandId) -> IndexCommand + Send + Sync,
-    {
+    async fn commit(&self, who: &dyn Authorise, _: &ObjectKey, command: &MakeCommand<'_>) -> Result<IndexDone, OpError> {
         let bucket = self.bucket(who)?;
         let done = self.apply(&self.open(bucket), command)?;
         if matches!(done, IndexDone::Deleted { .. }) {
@@ -415,10 +409,7 @@ impl Backend for Model {
         Ok(done)
     }
 
-    async fn query<F>(&self, who: &dyn Authorise, _: IndexGroup<'_>, query: F) -> Result<IndexAnswer, OpError>
-    where
-        F: Fn(&OpenBucket) -> IndexQuery + Send + Sync,
-    {
+    async fn query(&self, who: &dyn Authorise, _: IndexGroup<'_>, query: &MakeQuery<'_>) -> Result<IndexAnswer, OpError> {
         let bucket = self.bucket(who)?;
         let state = self.state.lock();
         match query(&self.open(bucket)) {

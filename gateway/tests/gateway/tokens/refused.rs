@@ -6,8 +6,8 @@ use crate::support::model::Model;
 use crate::support::{ALICE, BOB, World};
 use hyper::StatusCode;
 use std::sync::atomic::Ordering;
-use tenfour_gateway::http::HttpConfig;
-use tenfour_gateway::rdma::token::TokenConfig;
+use tenfour_s3::HttpConfig;
+use tenfour_api_rdma::token::TokenConfig;
 use tenfour_rdma::Provider;
 
 const CONTROLS: [&str; 5] = [

@@ -13,10 +13,10 @@ use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_client::token::{TokenCallError, TokenClient, TokenClientConfig, TokenConnection};
-use tenfour_gateway::doors::open_http;
-use tenfour_gateway::http::HttpConfig;
-use tenfour_gateway::ops::encryption::EncryptionRules;
-use tenfour_gateway::rdma::token::TokenConfig;
+use crate::support::front::open_http;
+use tenfour_s3::HttpConfig;
+use tenfour_ops::encryption::EncryptionRules;
+use tenfour_api_rdma::token::TokenConfig;
 use tenfour_rdma::{
     Admits, Exposed, ForeignConfig, ForeignDomain, ForeignPair, Frozen, OperationError, PairAddress,
     RemoteAddress, Tunables,
@@ -170,9 +170,9 @@ async fn a_real_cluster_stores_what_came_by_rdma() {
         let listen = "127.0.0.1:0".parse().unwrap();
         let config = HttpConfig { listen, tokens: tokens(), ..HttpConfig::default() };
         let server = open_http(gateway.clone(), config).await.unwrap();
-        let address = server.at;
+        let address = server.local_addr();
         let (stop, stopped) = oneshot::channel::<()>();
-        let running = tokio::spawn(server.serve(async move {
+        let running = tokio::spawn(server.run(async move {
             let _ = stopped.await;
         }));
         let free_before = gateway.free_bytes();

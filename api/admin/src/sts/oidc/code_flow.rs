@@ -6,8 +6,8 @@
 use super::fetch::{self, Post, Resource};
 use super::jwt::Unverified;
 use super::{Issuer, Unread, discovery};
-use crate::events::Token;
-use crate::http::query::percent_encode;
+use tenfour_outbound::events::Token;
+use tenfour_s3::query::percent_encode;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use serde::Deserialize;

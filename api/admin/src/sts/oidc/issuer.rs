@@ -1,6 +1,6 @@
 //! How this gateway reaches identity providers: which addresses are allowed, which CA it trusts, and which token it presents.
 
-use crate::tls_client;
+use tenfour_outbound::tls_client;
 use hyper::Uri;
 use hyper::header::HeaderValue;
 use std::path::{Path, PathBuf};

@@ -1,10 +1,10 @@
 //! Stores what was gathered: by the pipelines that store everything, in the name of the bucket's owner.
 
 use super::{BucketLogs, LogKeys, LogTarget, Series, Waiting};
-use crate::ops::dates::date;
-use crate::ops::encryption::Encrypting;
-use crate::ops::requester::LogDelivery;
-use crate::ops::{Backend, OpError, now_ms};
+use crate::dates::date;
+use crate::encryption::Encrypting;
+use crate::requester::LogDelivery;
+use crate::{Backend, OpError, now_ms};
 use crate::transfer::{
     AccessError, Authorise, Destination, Digested, Source, SourceError, Summary, WriteError,
 };
@@ -24,8 +24,8 @@ const FOLDERS: &[BorrowedFormatItem<'_>] = format_description!("[year]/[month]/[
 const TIME: &[BorrowedFormatItem<'_>] = format_description!("[year]-[month]-[day]-[hour]-[minute]-[second]");
 
 /// Stores logs each time that much has been gathered or so much time has passed, and a last time when it is told to end.
-pub async fn deliver<B: Backend>(
-    backend: &B,
+pub async fn deliver(
+    backend: &dyn Backend,
     logs: &BucketLogs,
     region: &str,
     every: Duration,
@@ -46,7 +46,7 @@ pub async fn deliver<B: Backend>(
 
 impl BucketLogs {
     /// Stores all that was gathered. What cannot be stored now is kept for the next time, if that can help.
-    pub async fn store<B: Backend>(&self, backend: &B, region: &str) {
+    pub async fn store(&self, backend: &dyn Backend, region: &str) {
         let Waiting { series, dropped, .. } = std::mem::take(&mut *self.0.waiting.lock());
         if dropped > 0 {
             tracing::warn!(
@@ -96,7 +96,7 @@ impl Series {
         self.target.key(&self.source, region, self.day.map_or(now_ms, |day| day * DAY_MS))
     }
 
-    async fn store<B: Backend>(&self, backend: &B, key: ObjectKey, text: &str) -> Result<(), WriteError> {
+    async fn store(&self, backend: &dyn Backend, key: ObjectKey, text: &str) -> Result<(), WriteError> {
         let mut headers = Headers(vec![("content-type".to_owned(), "text/plain".to_owned())]);
         let target = BucketName::new(&self.target.bucket).map_err(|_| AccessError::NoSuchBucket)?;
         let encrypting = Encrypting::by_default(backend, &target).await.map_err(|error| match error {
@@ -141,6 +141,7 @@ struct Text<'a> {
     size: u64,
 }
 
+#[async_trait::async_trait]
 impl Source for Text<'_> {
     fn size(&self) -> u64 {
         self.size

@@ -1,7 +1,7 @@
 //! One line in Amazon's format: fields in a fixed order with a space between them, `-` for what is unknown.
 
 use super::super::record::{METHOD_MAX, REMARK_MAX, TEXT_MAX, cut};
-use crate::ops::dates::date;
+use crate::dates::date;
 use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::net::IpAddr;

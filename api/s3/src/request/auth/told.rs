@@ -1,14 +1,14 @@
 //! What a request over HTTP says of itself, as conditions of policies ask for it.
 
-use crate::http::query::Query;
-use crate::http::request::headers::joined;
-use crate::http::request::hoisted::take_moved;
-use crate::http::request::normalize::dates;
-use crate::http::request::signature::SignatureKind;
-use crate::ops::attributes::is_attribute;
-use crate::ops::facts::{Fact, of_headers};
-use crate::ops::now_ms;
-use crate::ops::requester::Circumstances;
+use crate::query::Query;
+use crate::request::headers::joined;
+use crate::request::hoisted::take_moved;
+use crate::request::normalize::dates;
+use crate::request::signature::SignatureKind;
+use tenfour_ops::attributes::is_attribute;
+use tenfour_ops::facts::{Fact, of_headers};
+use tenfour_ops::now_ms;
+use tenfour_ops::requester::Circumstances;
 use hyper::header::DATE;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Uri};
@@ -135,7 +135,7 @@ impl Circumstances for Told {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::request::test_requests::parts;
+    use crate::request::test_requests::parts;
 
     fn told(uri: &str, headers: &[(&str, &str)], signature: &SignatureKind) -> Context {
         let mut context = Context::default();

@@ -1,7 +1,7 @@
 //! Dates that are not written as the library wants them: the SDK for Java has days of one digit, that for Rust parts of a second, HTTP has two
 //! older forms (RFC 9110, section 5.6.7), and `Expires` may be any text.
 
-use crate::ops::dates::http_date;
+use tenfour_ops::dates::http_date;
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 use s3s::dto::{Timestamp, TimestampFormat};

@@ -1,12 +1,12 @@
 //! The bodies of requests that are XML: which they are, and their way to the library when their signature was verified.
 
 use super::xml::plain;
-use crate::http::body::buffered::{is_framed, verify};
-use crate::http::body::expected::Expected;
-use crate::http::errors::s3;
-use crate::http::query::Query;
-use crate::http::request::subresource::no_subresource;
-use crate::transfer::SourceError;
+use crate::body::buffered::{is_framed, verify};
+use crate::body::expected::Expected;
+use crate::errors::s3;
+use crate::query::Query;
+use crate::request::subresource::no_subresource;
+use tenfour_ops::transfer::SourceError;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method};
 use s3s::{Body, S3Request, S3Result};

@@ -17,11 +17,11 @@ pub mod dates;
 pub mod document;
 pub mod xml;
 
-use crate::http::errors::{self, s3};
-use crate::http::query::{percent_decode, percent_encode};
-use crate::ops::attributes::LOCK_UNTIL;
-use crate::ops::headers::{USER, is_kept};
-use crate::ops::requester::Requester;
+use crate::errors::{self, s3};
+use crate::query::{percent_decode, percent_encode};
+use tenfour_ops::attributes::LOCK_UNTIL;
+use tenfour_ops::headers::{USER, is_kept};
+use tenfour_ops::requester::Requester;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue, RANGE};
 use hyper::http::{Extensions, request};
 use hyper::{HeaderMap, Method, Request, Uri};

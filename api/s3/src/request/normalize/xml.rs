@@ -4,9 +4,9 @@
 //! send them; a byte order mark and UTF-16 are; and whitespace around numbers, flags and ETags. What has no certain meaning is refused.
 
 use super::dates;
-use crate::http::errors::{self, Refusal};
-use crate::http::request::unsupported;
-use crate::ops::transient::TransientKind;
+use crate::errors::{self, Refusal};
+use crate::request::unsupported;
+use tenfour_ops::transient::TransientKind;
 use bytes::Bytes;
 use quick_xml::escape::{minimal_escape, resolve_xml_entity};
 use quick_xml::events::{BytesEnd, BytesStart, BytesText, Event};
@@ -213,7 +213,7 @@ fn value(name: &str, text: String) -> Result<String, Refusal> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::response::xml::references;
+    use crate::response::xml::references;
     use proptest::prelude::*;
 
     fn read(xml: impl AsRef<[u8]>) -> Result<String, String> {

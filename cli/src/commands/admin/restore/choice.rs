@@ -4,7 +4,7 @@ use crate::table;
 use crate::units::{ByteSize, Period, age};
 use anyhow::{Result, anyhow, bail};
 use std::time::SystemTime;
-use tenfour_gateway::ops::dates::{iso_date, read_iso_date};
+use tenfour_ops::dates::{iso_date, read_iso_date};
 use tenfour_metadata::backup::{Backup, Chain, Chains};
 use tenfour_node::offline_recovery::Found;
 

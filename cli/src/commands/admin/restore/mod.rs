@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
-use tenfour_gateway::keys::master::MasterKeys;
+use tenfour_kms::master::MasterKeys;
 use tenfour_metadata::backup::Part;
 use tenfour_metadata::restore::{
     Comparison, HeldShard, ReplicaPlace, RestoreError, Restored, Source, State, Survivor, is_unfounded,

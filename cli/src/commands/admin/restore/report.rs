@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
-use tenfour_gateway::keys::master::MasterKeys;
+use tenfour_kms::master::MasterKeys;
 use tenfour_metadata::restore::{Comparison, Notable};
 
 /// The file.

@@ -14,8 +14,8 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tempfile::NamedTempFile;
-use tenfour_gateway::http::HttpConfig;
-use tenfour_gateway::rdma::token::TokenConfig;
+use tenfour_s3::HttpConfig;
+use tenfour_api_rdma::token::TokenConfig;
 use tenfour_rdma::Tunables;
 
 /// cuObject's key, where nobody chose another.

@@ -1,0 +1,63 @@
+//! Plugs the APIs and the console into an S3 listener.
+
+use crate::console::{self, Console, ConsoleConfig};
+use crate::sts::oidc::{IdentityProviderConfig, Issuers};
+use crate::Api;
+use hyper::HeaderMap;
+use hyper::body::Incoming;
+use hyper::http::request::Parts;
+use s3s::HttpResponse;
+use tenfour_ops::key_uses::KeyUses;
+use tenfour_s3::HttpConfig;
+use tenfour_s3::errors::Refusal;
+use tenfour_s3::request::signature::Rules;
+use tenfour_s3::routes::{ApiRoutes, ConsoleRoutes, RouteProvider};
+
+/// Configures the routes that a listener serves in addition to S3.
+#[derive(Debug, Clone, Default)]
+pub struct AdminConfig {
+    /// The names of identity providers' hosts may stand for addresses that only this machine reaches; not by default.
+    pub local_identity_providers: bool,
+    /// Connection settings of identity providers with a private CA or a token; none by default.
+    pub identity_providers: Vec<IdentityProviderConfig>,
+    /// What is served beside S3 where this is the console's own listener; nothing by default.
+    pub console: Option<ConsoleConfig>,
+}
+
+impl AdminConfig {
+    fn issuers(&self) -> Issuers {
+        Issuers::new(self.local_identity_providers, &self.identity_providers)
+    }
+}
+
+impl RouteProvider for AdminConfig {
+    fn api(&self, uses: KeyUses, http: &HttpConfig) -> Box<dyn ApiRoutes> {
+        Box::new(Api::new(uses, http, self.issuers()))
+    }
+
+    fn console(&self, http: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>> {
+        Some(Box::new(Console::new(self.console.as_ref()?, http, self.issuers())))
+    }
+}
+
+#[async_trait::async_trait]
+impl ApiRoutes for Api {
+    fn matches(&self, parts: &Parts, rules: &Rules) -> bool {
+        Self::is_call(parts, rules)
+    }
+
+    async fn handle(&self, parts: Parts, body: Incoming) -> Result<HttpResponse, Refusal> {
+        self.answer(parts, body).await
+    }
+}
+
+#[async_trait::async_trait]
+impl ConsoleRoutes for Console {
+    async fn handle(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse> {
+        self.page(parts, is_tls).await
+    }
+
+    fn sandbox(&self, headers: &mut HeaderMap) {
+        console::confine(headers);
+    }
+}

@@ -1,0 +1,36 @@
+//! Routes that share a listener with S3. `tenfour-admin` implements them.
+
+use crate::HttpConfig;
+use crate::errors::Refusal;
+use crate::request::signature::Rules;
+use hyper::HeaderMap;
+use hyper::body::Incoming;
+use hyper::http::request::Parts;
+use s3s::HttpResponse;
+use tenfour_ops::key_uses::KeyUses;
+
+/// Creates the routes of a listener.
+pub trait RouteProvider: Sync {
+    /// The API routes. They share `uses` with S3, so that the use of an access key is recorded once.
+    fn api(&self, uses: KeyUses, http: &HttpConfig) -> Box<dyn ApiRoutes>;
+    /// The console's routes, if this is its listener.
+    fn console(&self, http: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>>;
+}
+
+/// APIs other than S3. They authenticate requests themselves; S3's guards do not apply.
+#[async_trait::async_trait]
+pub trait ApiRoutes: Send + Sync {
+    /// Whether the request is for these routes.
+    fn matches(&self, parts: &Parts, rules: &Rules) -> bool;
+    /// Handles a request that [`ApiRoutes::matches`].
+    async fn handle(&self, parts: Parts, body: Incoming) -> Result<HttpResponse, Refusal>;
+}
+
+/// Pages that are served without authentication or auditing.
+#[async_trait::async_trait]
+pub trait ConsoleRoutes: Send + Sync {
+    /// Returns `None` to pass the request on to the APIs and S3. `is_tls` says whether the client used TLS, possibly to a proxy.
+    async fn handle(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse>;
+    /// Adds headers to the response to a request that was passed on, so that stored files cannot run in the console's origin.
+    fn sandbox(&self, headers: &mut HeaderMap);
+}
