@@ -15,7 +15,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tenfour_types::native::login::date_of;
-use tenfour_types::rdma_token::signature::{Signer, Unsigned, authorization};
+use tenfour_types::sigv4::{CanonicalRequest, Signer, canonical_query, encode_path};
 use tenfour_types::{BucketName, NameError, ObjectKey, Scaled};
 use tokio::time::timeout;
 
@@ -149,10 +149,7 @@ impl Service {
         let Call { method, path, query, headers: named, body, sha256 } = call;
         let stamp = stamp(now);
         let path = format!("{}{path}", self.prefix);
-        let mut query: Vec<(String, String)> =
-            query.iter().map(|(name, value)| (encoded(name, ""), encoded(value, ""))).collect();
-        query.sort_unstable();
-        let query: Vec<(&str, &str)> = query.iter().map(|(name, value)| (&**name, &**value)).collect();
+        let query = canonical_query(query.iter().map(|(name, value)| (*name, value.as_str())));
         let mut headers = BTreeMap::from([
             ("host".to_owned(), self.host.clone()),
             ("x-amz-content-sha256".to_owned(), sha256.map_or("UNSIGNED-PAYLOAD".to_owned(), hexadecimal)),
@@ -167,13 +164,18 @@ impl Service {
             headers.iter().map(|(name, value)| (&**name, without_runs_of_spaces(value))).collect();
         let plain: Vec<(&str, &str)> = plain.iter().map(|(name, value)| (*name, &**value)).collect();
         let Self { region, access_key, secret_key, .. } = self;
-        let signer = Signer { access_key, secret_key, region, stamp: &stamp };
-        let unsigned = Unsigned { method: method.as_str(), path: &path, query: &query, headers: &plain };
-        let authorization = authorization(&unsigned, &signer);
-        let pairs: Vec<String> = query.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        let separator = if pairs.is_empty() { "" } else { "?" };
+        let canonical = CanonicalRequest {
+            method: method.as_str(),
+            path: &path,
+            query: &query,
+            headers: &plain,
+            payload_hash: &without_runs_of_spaces(&headers["x-amz-content-sha256"]),
+        };
+        let signer = Signer { access_key, secret_key, region, service: "s3" };
+        let authorization = signer.authorization(&canonical, &stamp);
+        let separator = if query.is_empty() { "" } else { "?" };
         let mut request = Request::builder()
-            .uri(format!("{}{path}{separator}{}", self.origin, pairs.join("&")))
+            .uri(format!("{}{path}{separator}{query}", self.origin))
             .header(header::AUTHORIZATION, authorization);
         if let (&Method::PUT, Some(bytes)) = (&method, body.size_hint().exact()) {
             request = request.header(header::CONTENT_LENGTH, bytes);
@@ -208,20 +210,7 @@ pub(crate) fn bucket_path(bucket: &str) -> Result<String, NameError> {
 
 /// The path of an object.
 pub(crate) fn object_path(bucket: &str, key: &str) -> Result<String, NameError> {
-    Ok(format!("{}/{}", bucket_path(bucket)?, encoded(ObjectKey::new(key)?.as_str(), "/")))
-}
-
-/// Percent-encoded as SigV4 has it, but for the characters in `but`.
-fn encoded(text: &str, but: &str) -> String {
-    let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) || but.as_bytes().contains(&byte) {
-            encoded.push(char::from(byte));
-        } else {
-            encoded.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    encoded
+    Ok(format!("{}/{}", bucket_path(bucket)?, encode_path(ObjectKey::new(key)?.as_str())))
 }
 
 /// A header's value as SigV4 has it.

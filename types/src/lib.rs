@@ -21,6 +21,7 @@ pub mod record;
 mod remote;
 pub mod shard_service;
 pub mod shared_map;
+pub mod sigv4;
 mod stripe;
 mod time_scale;
 mod version;

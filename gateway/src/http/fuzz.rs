@@ -234,19 +234,18 @@ mod replay;
 
 #[cfg(test)]
 mod tests {
-    use super::super::body::chunk_signer::hmac_sha256;
     use super::replay::replay;
     use super::*;
-    use sha2::{Digest as _, Sha256};
+    use tenfour_types::sigv4::sha256_hex;
 
     /// A body whose chunks are signed, and its trailers, if there are some.
     fn signed(chunks: &[&[u8]], trailers: &str) -> Vec<u8> {
         let key = ChunkSigner::new(SECRET, DATE, SCOPE, SEED);
-        let sign = |text: String| hex::encode(hmac_sha256(key.key(), text.as_bytes()));
-        let empty = hex::encode(Sha256::digest(b""));
+        let sign = |text: String| hex::encode(key.key().sign(text.as_bytes()));
+        let empty = sha256_hex(b"");
         let (mut body, mut previous) = (vec![9, 90, 40, 200], SEED.to_owned());
         for chunk in chunks {
-            let data = hex::encode(Sha256::digest(chunk));
+            let data = sha256_hex(chunk);
             previous =
                 sign(format!("AWS4-HMAC-SHA256-PAYLOAD\n{DATE}\n{SCOPE}\n{previous}\n{empty}\n{data}"));
             body.extend(format!("{:x};chunk-signature={previous}\r\n", chunk.len()).bytes());
@@ -254,7 +253,7 @@ mod tests {
             body.extend_from_slice(if chunk.is_empty() { b"" } else { b"\r\n" });
         }
         if !trailers.is_empty() {
-            let canonical = hex::encode(Sha256::digest(trailers));
+            let canonical = sha256_hex(trailers.as_bytes());
             let signature =
                 sign(format!("AWS4-HMAC-SHA256-TRAILER\n{DATE}\n{SCOPE}\n{previous}\n{canonical}"));
             body.extend(format!("{trailers}x-amz-trailer-signature:{signature}\r\n").bytes());

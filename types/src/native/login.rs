@@ -25,13 +25,12 @@
 
 use crate::codec::Fields;
 use crate::{DecodeError, Wire};
-use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
-use sha2::Sha256;
 use std::fmt;
-use std::hint::black_box;
 
 use super::{NAME_BYTES_MAX, TOKEN_BYTES_MAX, VERSION};
+
+pub use crate::sigv4::SigningKey;
 
 /// Length of a greeting.
 pub const GREETING_BYTES: usize = 36;
@@ -180,53 +179,6 @@ pub fn date_of(day_number: i64) -> String {
     let month = if month_shifted < 10 { month_shifted + 3 } else { month_shifted - 9 };
     let year = year_of_era + era * 400 + i64::from(month <= 2);
     format!("{year:04}{month:02}{day:02}")
-}
-
-/// A SigV4 signing key for the service `s3`, zeroed when dropped and hidden from `Debug`.
-#[derive(Clone)]
-pub struct SigningKey([u8; 32]);
-
-impl SigningKey {
-    /// Of a user, for a day (`YYYYMMDD`) and a region.
-    pub fn derive(secret_key: &str, date: &str, region: &str) -> Self {
-        let mut first = [b"AWS4", secret_key.as_bytes()].concat();
-        let mut key = hmac(&first, date.as_bytes());
-        first.fill(0);
-        black_box(&first);
-        for word in [region, "s3", "aws4_request"] {
-            key = hmac(&key, word.as_bytes());
-        }
-        Self(key)
-    }
-
-    /// The HMAC of a text under it: SigV4's signature of a string to sign.
-    pub fn sign(&self, text: &[u8]) -> [u8; 32] {
-        hmac(&self.0, text)
-    }
-
-    #[cfg(test)]
-    pub(super) fn expose(&self) -> [u8; 32] {
-        self.0
-    }
-}
-
-impl Drop for SigningKey {
-    fn drop(&mut self) {
-        self.0.fill(0);
-        black_box(&self.0);
-    }
-}
-
-impl fmt::Debug for SigningKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SigningKey(hidden)")
-    }
-}
-
-fn hmac(key: &[u8], text: &[u8]) -> [u8; 32] {
-    // HMAC takes keys of every length.
-    let Ok(mac) = Hmac::<Sha256>::new_from_slice(key) else { return [0; 32] };
-    mac.chain_update(text).finalize().into_bytes().into()
 }
 
 /// What both ends of one login can compute from the signing key and from what was said.

@@ -10,7 +10,6 @@
 pub mod control;
 mod descriptor;
 pub mod headers;
-pub mod signature;
 
 mod tests;
 

@@ -3,20 +3,17 @@
 //! A region is part of the scope, and any will do: IAM's is us-east-1, wherever the cluster says it is.
 
 use super::answer::ApiError;
-use crate::http::body::chunk_signer::hmac_sha256;
 use crate::http::errors::Refusal;
-use crate::http::query::{Query, percent_encode};
+use crate::http::query::Query;
 use crate::http::request::signature::CLOCK_SKEW_MAX_SECONDS;
-use hmac::{Hmac, KeyInit as _, Mac as _};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, header};
 use s3s::auth::S3Auth;
-use sha2::{Digest as _, Sha256};
+use tenfour_types::sigv4::{ALGORITHM, CanonicalRequest, SigningKey, canonical_query, sha256_hex};
 use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 use time::{Duration, OffsetDateTime, PrimitiveDateTime};
 
-const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 /// `20261123T071954Z`.
 const STAMP: &[BorrowedFormatItem<'_>] = format_description!("[year][month][day]T[hour][minute][second]Z");
 /// Most headers that a signature may cover.
@@ -202,33 +199,24 @@ fn to_sign(parts: &Parts, query: &Query, claim: &Claim, body: &[u8]) -> Result<S
         let text = format!("'{name}' must be a 'SignedHeader' in the AWS Authorization.");
         return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
     }
-    let hash = hex::encode(Sha256::digest(body));
+    let hash = sha256_hex(body);
     let said = parts.headers.get("x-amz-content-sha256").map(header::HeaderValue::as_bytes);
     if said.is_some_and(|said| said != hash.as_bytes()) {
         let text = "The header x-amz-content-sha256 is not the SHA-256 of the body.";
         return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
     }
-    let headers: Result<Vec<String>, ApiError> =
-        claim.signed_headers.iter().map(|name| canonical_header(&parts.headers, name)).collect();
-    let canonical = format!(
-        "{}\n{}\n{}\n{}\n{}\n{hash}",
-        parts.method,
-        parts.uri.path(),
-        canonical_query(query),
-        headers?.concat(),
-        claim.signed_headers.join(";"),
-    );
-    let digest = hex::encode(Sha256::digest(canonical));
-    Ok(format!("{ALGORITHM}\n{}\n{}\n{digest}", claim.stamp, claim.scope))
-}
-
-fn canonical_query(query: &Query) -> String {
-    let encode = |text: &str| percent_encode(text).replace('/', "%2F");
-    let signed = query.pairs().filter(|(name, _)| *name != "X-Amz-Signature");
-    let mut pairs: Vec<(String, String)> =
-        signed.map(|(name, value)| (encode(name), encode(value))).collect();
-    pairs.sort_unstable();
-    pairs.into_iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join("&")
+    let names = claim.signed_headers.iter().map(String::as_str);
+    let values = names.clone().map(|name| canonical_header(&parts.headers, name));
+    let values = values.collect::<Result<Vec<_>, _>>()?;
+    let headers: Vec<_> = names.zip(values.iter().map(String::as_str)).collect();
+    let request = CanonicalRequest {
+        method: parts.method.as_str(),
+        path: parts.uri.path(),
+        query: &canonical_query(query.pairs().filter(|(name, _)| *name != "X-Amz-Signature")),
+        headers: &headers,
+        payload_hash: &hash,
+    };
+    Ok(request.string_to_sign(&claim.stamp, &claim.scope))
 }
 
 fn canonical_header(headers: &HeaderMap, name: &str) -> Result<String, ApiError> {
@@ -241,16 +229,13 @@ fn canonical_header(headers: &HeaderMap, name: &str) -> Result<String, ApiError>
         })
         .collect();
     let values = values.ok_or_else(|| incomplete(format!("The header {name} is not UTF-8.")))?;
-    Ok(format!("{name}:{}\n", values.join(",")))
+    Ok(values.join(","))
 }
 
 /// Whether it is that of the secret, compared in constant time.
 fn is_signature_of(secret_key: &str, claim: &Claim, text: &str) -> bool {
-    let first = format!("AWS4{secret_key}").into_bytes();
-    let key = claim.scope.split('/').fold(first, |key, part| hmac_sha256(&key, part.as_bytes()).to_vec());
     let given = hex::decode(&claim.signature).unwrap_or_default();
-    let mac = Hmac::<Sha256>::new_from_slice(&key);
-    mac.is_ok_and(|mac| mac.chain_update(text).verify_slice(&given).is_ok())
+    SigningKey::for_scope(secret_key, &claim.scope).verify(text.as_bytes(), &given)
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 //!
 //! Knows nothing of framing. A chunk's data is hashed as it passes; whether it was what was signed is known at its end.
 
-use hmac::{Hmac, KeyInit as _, Mac as _};
-use sha2::{Digest as _, Sha256};
+use aws_lc_rs::digest::{Context, SHA256};
+use tenfour_types::sigv4::{SigningKey, chunk_string_to_sign, trailer_string_to_sign};
 use thiserror::Error;
 
 /// A chunk or the trailers are not what was signed.
@@ -23,29 +23,24 @@ pub struct Seed {
 /// Verifies the chain of signatures of signed chunks, each over the one before it: `AWS4-HMAC-SHA256-PAYLOAD` of
 /// <https://docs.aws.amazon.com/AmazonS3/latest/API/sigv4-streaming.html>.
 pub struct ChunkSigner {
-    key: [u8; 32],
-    /// `x-amz-date`, a line break, the credential's scope, a line break.
-    date_and_scope: String,
+    key: SigningKey,
+    amz_date: String,
+    scope: String,
     previous: String,
     expected: String,
-    sha256: Sha256,
+    sha256: Context,
 }
 
 impl ChunkSigner {
     /// `scope` is `date/region/service/aws4_request`; `seed` the signature of the request's headers, which was verified.
     pub fn new(secret_key: &str, amz_date: &str, scope: &str, seed: &str) -> Self {
-        let mut key = format!("AWS4{secret_key}").into_bytes();
-        for part in scope.split('/') {
-            key = hmac_sha256(&key, part.as_bytes()).to_vec();
-        }
-        let mut fixed = [0; 32];
-        fixed.iter_mut().zip(key).for_each(|(to, from)| *to = from);
         Self {
-            key: fixed,
-            date_and_scope: format!("{amz_date}\n{scope}\n"),
+            key: SigningKey::for_scope(secret_key, scope),
+            amz_date: amz_date.to_owned(),
+            scope: scope.to_owned(),
             previous: seed.to_owned(),
             expected: String::new(),
-            sha256: Sha256::new(),
+            sha256: Context::new(&SHA256),
         }
     }
 
@@ -61,13 +56,8 @@ impl ChunkSigner {
 
     /// It ends: was it what was signed?
     pub fn end_chunk(&mut self) -> Result<(), WrongSignature> {
-        let data = hex::encode(std::mem::take(&mut self.sha256).finalize());
-        let text = format!(
-            "AWS4-HMAC-SHA256-PAYLOAD\n{}{}\n{}\n{data}",
-            self.date_and_scope,
-            self.previous,
-            hex::encode(Sha256::digest(b"")),
-        );
+        let sha256 = std::mem::replace(&mut self.sha256, Context::new(&SHA256)).finish();
+        let text = chunk_string_to_sign(&self.amz_date, &self.scope, &self.previous, sha256.as_ref());
         self.previous = self.verify(&text, &self.expected)?;
         Ok(())
     }
@@ -78,40 +68,17 @@ impl ChunkSigner {
         trailers: &[(String, String)],
         signature: &str,
     ) -> Result<(), WrongSignature> {
-        let canonical: String = trailers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
-        let text = format!(
-            "AWS4-HMAC-SHA256-TRAILER\n{}{}\n{}",
-            self.date_and_scope,
-            self.previous,
-            hex::encode(Sha256::digest(canonical.as_bytes())),
-        );
+        let text = trailer_string_to_sign(&self.amz_date, &self.scope, &self.previous, trailers);
         self.verify(&text, signature).map(drop)
     }
 
     #[cfg(test)]
-    pub fn key(&self) -> &[u8] {
+    pub fn key(&self) -> &SigningKey {
         &self.key
     }
 
     fn verify(&self, text: &str, signature: &str) -> Result<String, WrongSignature> {
         let given = hex::decode(signature).map_err(|_| WrongSignature)?;
-        mac(&self.key, text.as_bytes()).verify_slice(&given).map_err(|_| WrongSignature)?;
-        Ok(signature.to_owned())
+        self.key.verify(text.as_bytes(), &given).then(|| signature.to_owned()).ok_or(WrongSignature)
     }
-}
-
-/// HMAC-SHA256, ready for its text.
-fn mac(key: &[u8], text: &[u8]) -> Hmac<Sha256> {
-    let mut mac = match Hmac::<Sha256>::new_from_slice(key) {
-        Ok(mac) => mac,
-        // HMAC takes keys of every length.
-        Err(_) => Hmac::<Sha256>::new(&Default::default()),
-    };
-    mac.update(text);
-    mac
-}
-
-/// HMAC-SHA256.
-pub fn hmac_sha256(key: &[u8], text: &[u8]) -> [u8; 32] {
-    mac(key, text).finalize().into_bytes().into()
 }

@@ -210,10 +210,9 @@ fn take_line(frame: &mut Bytes, line: &mut Vec<u8>) -> Result<bool, FramingError
 
 #[cfg(test)]
 mod tests {
-    use super::super::chunk_signer::hmac_sha256;
     use super::*;
     use proptest::prelude::*;
-    use sha2::{Digest as _, Sha256};
+    use tenfour_types::sigv4::sha256_hex;
 
     /// Feeds `body`, cut at `cuts`, and gives the data and the trailers.
     #[allow(clippy::type_complexity, reason = "the body and its trailers, named nowhere else")]
@@ -296,19 +295,19 @@ mod tests {
         let (date, scope) = ("20261123T000000Z", "20261123/r/s3/aws4_request");
         let body = |tamper: bool| {
             let signer = ChunkSigner::new(secret, date, scope, "00");
-            let sign = |text: String| hex::encode(hmac_sha256(signer.key(), text.as_bytes()));
-            let empty = hex::encode(Sha256::digest(b""));
+            let sign = |text: String| hex::encode(signer.key().sign(text.as_bytes()));
+            let empty = sha256_hex(b"");
             let chunk = |previous: &str, data: &[u8]| {
                 sign(format!(
                     "AWS4-HMAC-SHA256-PAYLOAD\n{date}\n{scope}\n{previous}\n{empty}\n{}",
-                    hex::encode(Sha256::digest(data))
+                    sha256_hex(data)
                 ))
             };
             let first = chunk("00", b"abc");
             let last = chunk(&first, b"");
             let trailer = sign(format!(
                 "AWS4-HMAC-SHA256-TRAILER\n{date}\n{scope}\n{last}\n{}",
-                hex::encode(Sha256::digest(b"x-amz-checksum-crc32:NSRBwg==\n"))
+                sha256_hex(b"x-amz-checksum-crc32:NSRBwg==\n")
             ));
             let value = if tamper { "AAAAAA==" } else { "NSRBwg==" };
             format!(

@@ -4,16 +4,14 @@ use super::auth::told::of_form_signature;
 use super::form::Fields;
 use super::normalize::dates;
 use super::signature::{Rules, SigV2};
-use crate::http::body::chunk_signer::hmac_sha256;
 use crate::http::errors::{self, Refusal};
 use crate::ops::requester::Requester;
+use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use hmac::{Hmac, KeyInit as _, Mac as _};
 use s3s::S3ErrorCode;
 use s3s::auth::{S3Auth, SecretKey};
-use sha1::Sha1;
-use sha2::Sha256;
+use tenfour_types::sigv4::{ALGORITHM, SigningKey};
 use time::{Duration, OffsetDateTime};
 
 /// Maximum age of a SigV4 form, whatever its policy says (the S3 limit).
@@ -28,10 +26,8 @@ pub async fn verify(fields: &Fields, users: &impl S3Auth, rules: &Rules) -> Resu
         let policy = required(fields, "policy")?;
         let (access_key, scope) = credential(fields, rules)?;
         let secret_key = secret_key(users, access_key).await?;
-        let secret = format!("AWS4{}", secret_key.expose()).into_bytes();
-        let key = scope.iter().fold(secret, |key, part| hmac_sha256(&key, part.as_bytes()).to_vec());
-        let mac = Hmac::<Sha256>::new_from_slice(&key);
-        let is_valid = mac.is_ok_and(|mac| mac.chain_update(policy).verify_slice(&signature).is_ok());
+        let key = SigningKey::for_scope(secret_key.expose(), &scope.join("/"));
+        let is_valid = key.verify(policy.as_bytes(), &signature);
         (access_key, secret_key, is_valid)
     } else if has_any(&["signature", "awsaccesskeyid"]) {
         if rules.sigv2 == SigV2::Off {
@@ -41,8 +37,8 @@ pub async fn verify(fields: &Fields, users: &impl S3Auth, rules: &Rules) -> Resu
         let signature = STANDARD.decode(required(fields, "signature")?.trim()).unwrap_or_default();
         let (access_key, policy) = (required(fields, "AWSAccessKeyId")?.trim(), required(fields, "policy")?);
         let secret_key = secret_key(users, access_key).await?;
-        let mac = Hmac::<Sha1>::new_from_slice(secret_key.expose().as_bytes());
-        let is_valid = mac.is_ok_and(|mac| mac.chain_update(policy).verify_slice(&signature).is_ok());
+        let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret_key.expose().as_bytes());
+        let is_valid = hmac::verify(&key, policy.as_bytes(), &signature).is_ok();
         (access_key, secret_key, is_valid)
     } else {
         return Ok(Requester::anonymous());
@@ -67,7 +63,7 @@ pub fn required<'a>(fields: &'a Fields, name: &str) -> Result<&'a str, Refusal> 
 
 /// The access key and the scope of a SigV4 form.
 fn credential<'a>(fields: &'a Fields, rules: &Rules) -> Result<(&'a str, [&'a str; 4]), Refusal> {
-    if required(fields, "x-amz-algorithm")?.trim() != "AWS4-HMAC-SHA256" {
+    if required(fields, "x-amz-algorithm")?.trim() != ALGORITHM {
         return Err(invalid("X-Amz-Algorithm only supports \"AWS4-HMAC-SHA256\".".to_owned()));
     }
     let credential = required(fields, "x-amz-credential")?.trim().trim_end_matches('/');

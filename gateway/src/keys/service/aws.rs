@@ -3,18 +3,18 @@
 use super::super::KeyError;
 use super::client::{Answer, Client, Question};
 use super::secret_file::SecretFile;
-use super::sigv4::{Signed, Signer};
 use super::{Made, decoded, key_of};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Uri;
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderMap, HeaderValue, InvalidHeaderValue};
+use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue, InvalidHeaderValue};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::Path;
 use tenfour_encryption::DataKey;
+use tenfour_types::sigv4::{CanonicalRequest, Signer, sha256_hex};
 use time::OffsetDateTime;
 use time::macros::format_description;
 
@@ -90,26 +90,30 @@ impl Aws {
         let form = format_description!("[year][month][day]T[hour][minute][second]Z");
         let at = OffsetDateTime::now_utc().format(&form).unwrap_or_default();
         let url: Uri = url.parse().unwrap_or_default();
-        let mut headers = HeaderMap::new();
         let host = url.authority().map_or("", hyper::http::uri::Authority::as_str);
-        headers.insert(HOST, HeaderValue::from_str(host)?);
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-amz-json-1.1"));
-        headers.insert("x-amz-date", HeaderValue::from_str(&at)?);
-        headers.insert("x-amz-target", HeaderValue::from_str(&format!("TrentService.{operation}"))?);
-        if let Some(token) = credentials.session_token {
-            headers.insert("x-amz-security-token", HeaderValue::from_str(token)?);
+        let target = format!("TrentService.{operation}");
+        let mut signed = vec![
+            ("content-type", "application/x-amz-json-1.1"),
+            ("host", host),
+            ("x-amz-date", at.as_str()),
+            ("x-amz-target", target.as_str()),
+        ];
+        signed.extend(credentials.session_token.map(|token| ("x-amz-security-token", token.trim())));
+        signed.sort_unstable();
+        let mut headers = HeaderMap::new();
+        for (name, value) in &signed {
+            headers.insert(*name, HeaderValue::from_str(value)?);
         }
         let Credentials { access_key, secret_key, .. } = *credentials;
         let signer = Signer { access_key, secret_key, region: &self.region, service: "kms" };
-        let request = Signed {
+        let request = CanonicalRequest {
             method: "POST",
             path: "/",
             query: "",
-            headers: &headers,
-            body: body.as_bytes(),
-            at: &at,
+            headers: &signed,
+            payload_hash: &sha256_hex(body.as_bytes()),
         };
-        let authorization = HeaderValue::from_str(&signer.sign(&request))?;
+        let authorization = HeaderValue::from_str(&signer.authorization(&request, &at))?;
         headers.insert(AUTHORIZATION, authorization);
         Ok(headers)
     }

@@ -7,7 +7,6 @@ mod aws;
 mod client;
 mod expiring;
 mod secret_file;
-mod sigv4;
 #[cfg(test)]
 mod tests;
 mod vault;

@@ -1,0 +1,254 @@
+//! AWS Signature Version 4: signing keys, canonical requests and the strings to sign.
+//!
+//! Shared by everything that signs (the SDK, the KMS client) or verifies (IAM and STS calls, browser
+//! forms, streamed chunks, the native login). See
+//! <https://docs.aws.amazon.com/AmazonS3/latest/API/sig-v4-header-based-auth.html>.
+
+use crate::rdma_token::Hexadecimal;
+use aws_lc_rs::{constant_time, digest, hmac};
+use std::fmt::{self, Write as _};
+use zeroize::Zeroizing;
+
+/// The algorithm's name in `Authorization` and `X-Amz-Algorithm`.
+pub const ALGORITHM: &str = "AWS4-HMAC-SHA256";
+const EMPTY_SHA256: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
+
+/// The key for one day, region and service. Zeroed when dropped and hidden from `Debug`.
+#[derive(Clone)]
+pub struct SigningKey(pub(crate) Zeroizing<[u8; 32]>);
+
+impl SigningKey {
+    /// Derives the key for the service `s3`. `date` is `YYYYMMDD`.
+    pub fn derive(secret_key: &str, date: &str, region: &str) -> Self {
+        Self::from_parts(secret_key, [date, region, "s3", "aws4_request"].into_iter())
+    }
+
+    /// Derives the key for a credential scope: `date/region/service/aws4_request`.
+    pub fn for_scope(secret_key: &str, scope: &str) -> Self {
+        Self::from_parts(secret_key, scope.split('/'))
+    }
+
+    fn from_parts<'a>(secret_key: &str, mut parts: impl Iterator<Item = &'a str>) -> Self {
+        let secret = Zeroizing::new([b"AWS4", secret_key.as_bytes()].concat());
+        let date = parts.next().unwrap_or_default();
+        let first = Self(hmac_sha256(&secret, date.as_bytes()).into());
+        parts.fold(first, |key, part| Self(key.sign(part.as_bytes()).into()))
+    }
+
+    /// Returns the signature of a string to sign.
+    pub fn sign(&self, text: &[u8]) -> [u8; 32] {
+        hmac_sha256(&*self.0, text)
+    }
+
+    /// Checks a signature in constant time.
+    pub fn verify(&self, text: &[u8], signature: &[u8]) -> bool {
+        constant_time::verify_slices_are_equal(&self.sign(text), signature).is_ok()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn expose(&self) -> [u8; 32] {
+        *self.0
+    }
+}
+
+impl fmt::Debug for SigningKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SigningKey(hidden)")
+    }
+}
+
+fn hmac_sha256(key: &[u8], text: &[u8]) -> [u8; 32] {
+    let mut tag = [0; 32];
+    tag.copy_from_slice(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text).as_ref());
+    tag
+}
+
+/// The parts of a request that a signature covers.
+pub struct CanonicalRequest<'a> {
+    /// The HTTP method.
+    pub method: &'a str,
+    /// The path, percent-encoded as it is sent.
+    pub path: &'a str,
+    /// The result of [`canonical_query`].
+    pub query: &'a str,
+    /// The signed headers, sorted by lower-case name, with normalized whitespace in their values.
+    pub headers: &'a [(&'a str, &'a str)],
+    /// The body's SHA-256 in hexadecimal, or `UNSIGNED-PAYLOAD`.
+    pub payload_hash: &'a str,
+}
+
+impl CanonicalRequest<'_> {
+    /// `timestamp` is `YYYYMMDDTHHMMSSZ`, as in `x-amz-date`.
+    pub fn string_to_sign(&self, timestamp: &str, scope: &str) -> String {
+        let Self { method, path, query, headers, payload_hash } = self;
+        let lines: String = headers.iter().flat_map(|(name, value)| [*name, ":", *value, "\n"]).collect();
+        let names = self.signed_headers();
+        let canonical = format!("{method}\n{path}\n{query}\n{lines}\n{names}\n{payload_hash}");
+        format!("{ALGORITHM}\n{timestamp}\n{scope}\n{}", sha256_hex(canonical.as_bytes()))
+    }
+
+    fn signed_headers(&self) -> String {
+        self.headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";")
+    }
+}
+
+/// Credentials, and the region and service that they sign for.
+pub struct Signer<'a> {
+    /// The access key ID.
+    pub access_key: &'a str,
+    /// The secret access key.
+    pub secret_key: &'a str,
+    /// For example `us-east-1`.
+    pub region: &'a str,
+    /// For example `s3` or `kms`.
+    pub service: &'a str,
+}
+
+impl Signer<'_> {
+    /// Returns the `Authorization` header of a request whose `x-amz-date` is `timestamp`.
+    pub fn authorization(&self, request: &CanonicalRequest<'_>, timestamp: &str) -> String {
+        let Self { access_key, secret_key, region, service } = *self;
+        let date = timestamp.get(..8).unwrap_or_default();
+        let parts = [date, region, service, "aws4_request"];
+        let (key, scope) = (SigningKey::from_parts(secret_key, parts.into_iter()), parts.join("/"));
+        let signature = key.sign(request.string_to_sign(timestamp, &scope).as_bytes());
+        format!(
+            "{ALGORITHM} Credential={access_key}/{scope}, SignedHeaders={}, Signature={}",
+            request.signed_headers(),
+            Hexadecimal(&signature),
+        )
+    }
+}
+
+/// The string to sign for a chunk of a streamed body. `previous` is the signature of the preceding
+/// chunk, or of the request's headers.
+pub fn chunk_string_to_sign(timestamp: &str, scope: &str, previous: &str, sha256: &[u8]) -> String {
+    let data = Hexadecimal(sha256);
+    format!("{ALGORITHM}-PAYLOAD\n{timestamp}\n{scope}\n{previous}\n{EMPTY_SHA256}\n{data}")
+}
+
+/// The string to sign for the trailers of a streamed body, which must be sorted by name.
+pub fn trailer_string_to_sign(
+    timestamp: &str,
+    scope: &str,
+    previous: &str,
+    trailers: &[(String, String)],
+) -> String {
+    let lines: String = trailers.iter().flat_map(|(name, value)| [name.as_str(), ":", value, "\n"]).collect();
+    format!("{ALGORITHM}-TRAILER\n{timestamp}\n{scope}\n{previous}\n{}", sha256_hex(lines.as_bytes()))
+}
+
+/// Percent-encodes and sorts query parameters.
+pub fn canonical_query<'a>(parameters: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
+    let encoded = parameters.into_iter().map(|(name, value)| (encode(name, b""), encode(value, b"")));
+    let mut pairs: Vec<_> = encoded.collect();
+    pairs.sort_unstable();
+    pairs.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join("&")
+}
+
+/// Percent-encodes everything except unreserved characters and slashes.
+pub fn encode_path(path: &str) -> String {
+    encode(path, b"/")
+}
+
+fn encode(text: &str, keep: &[u8]) -> String {
+    let mut encoded = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) || keep.contains(&byte) {
+            encoded.push(char::from(byte));
+        } else {
+            // Writing to a string cannot fail.
+            let _ = write!(encoded, "%{byte:02X}");
+        }
+    }
+    encoded
+}
+
+/// SHA-256 in lower-case hexadecimal.
+pub fn sha256_hex(bytes: &[u8]) -> String {
+    Hexadecimal(digest::digest(&digest::SHA256, bytes).as_ref()).to_string()
+}
+
+/// The expected signatures are those of the examples in AWS's documentation.
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const S3_SECRET: &str = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY";
+    const S3_TIME: &str = "20130524T000000Z";
+
+    #[test]
+    fn s3_request_matches_the_published_signature() {
+        let request = CanonicalRequest {
+            method: "GET",
+            path: "/test.txt",
+            query: "",
+            headers: &[
+                ("host", "examplebucket.s3.amazonaws.com"),
+                ("range", "bytes=0-9"),
+                ("x-amz-content-sha256", EMPTY_SHA256),
+                ("x-amz-date", S3_TIME),
+            ],
+            payload_hash: EMPTY_SHA256,
+        };
+        let access_key = "AKIAIOSFODNN7EXAMPLE";
+        let signer = Signer { access_key, secret_key: S3_SECRET, region: "us-east-1", service: "s3" };
+        assert_eq!(
+            signer.authorization(&request, S3_TIME),
+            "AWS4-HMAC-SHA256 Credential=AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request, \
+             SignedHeaders=host;range;x-amz-content-sha256;x-amz-date, \
+             Signature=f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41"
+        );
+    }
+
+    #[test]
+    fn iam_request_matches_the_published_signature() {
+        let request = CanonicalRequest {
+            method: "GET",
+            path: "/",
+            query: &canonical_query([("Version", "2010-05-08"), ("Action", "ListUsers")]),
+            headers: &[
+                ("content-type", "application/x-www-form-urlencoded; charset=utf-8"),
+                ("host", "iam.amazonaws.com"),
+                ("x-amz-date", "20150830T123600Z"),
+            ],
+            payload_hash: &sha256_hex(b""),
+        };
+        let signer = Signer {
+            access_key: "AKIDEXAMPLE",
+            secret_key: "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY",
+            region: "us-east-1",
+            service: "iam",
+        };
+        assert_eq!(
+            signer.authorization(&request, "20150830T123600Z"),
+            "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20150830/us-east-1/iam/aws4_request, \
+             SignedHeaders=content-type;host;x-amz-date, \
+             Signature=5d672d79c15b13162d9279b0855cfba6789a8edb4c82c400e06b5924a6f2b5d7"
+        );
+    }
+
+    #[test]
+    fn chunk_matches_the_published_signature() {
+        let scope = "20130524/us-east-1/s3/aws4_request";
+        let seed = "4f232c4386841ef735655705268965c44a0e4690baa4adea153f7db9fa80a0a9";
+        let sha256 = digest::digest(&digest::SHA256, &vec![b'a'; 65_536]);
+        let text = chunk_string_to_sign(S3_TIME, scope, seed, sha256.as_ref());
+        let key = SigningKey::for_scope(S3_SECRET, scope);
+        let signature = key.sign(text.as_bytes());
+        assert_eq!(
+            Hexadecimal(&signature).to_string(),
+            "ad80c730a21e5b8d04586a2213dd63b9a0e99e0e2307b0ade35a65485a288648"
+        );
+        assert!(key.verify(text.as_bytes(), &signature));
+        for wrong in [&[][..], &signature[..31], &[0; 32]] {
+            assert!(!key.verify(text.as_bytes(), wrong));
+        }
+    }
+
+    #[test]
+    fn slashes_are_encoded_in_queries_but_not_in_paths() {
+        assert_eq!(encode_path("a key/ä+"), "a%20key/%C3%A4%2B");
+        assert_eq!(canonical_query([("a-b", "x/y"), ("a", "")]), "a=&a-b=x%2Fy");
+    }
+}
