@@ -5,7 +5,8 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::signature::{self, EcdsaVerificationAlgorithm, RsaParameters, UnparsedPublicKey};
+use jsonwebtoken::dangerous::insecure_decode_claims;
+use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -20,11 +21,12 @@ pub type Claims = Map<String, Value>;
 /// A token as it came; nothing of it is proved.
 pub struct Unverified<'a> {
     signed: &'a str,
-    signature: Vec<u8>,
+    signature: &'a str,
     header: Header,
     claims: Claims,
 }
 
+/// Unlike `jsonwebtoken::Header`, accepts any algorithm name, such as `Ed25519` (RFC 9864).
 #[derive(Deserialize)]
 struct Header {
     alg: String,
@@ -37,11 +39,11 @@ impl<'a> Unverified<'a> {
     /// Reads it; `None` when it is none.
     pub fn parse(token: &'a str) -> Option<Self> {
         let (signed, signature) = token.rsplit_once('.').filter(|_| token.len() <= TOKEN_BYTES_MAX)?;
-        let (header, claims) = signed.split_once('.')?;
-        let decode = |text: &str| URL_SAFE_NO_PAD.decode(text).ok();
-        let header: Header = serde_json::from_slice(&decode(header)?).ok()?;
-        let claims = serde_json::from_slice(&decode(claims)?).ok()?;
-        header.crit.is_none().then_some(Self { signed, signature: decode(signature)?, header, claims })
+        let (header, _) = signed.split_once('.')?;
+        let header: Header = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(header).ok()?).ok()?;
+        let claims = insecure_decode_claims(token).ok()?;
+        let is_valid = header.crit.is_none() && URL_SAFE_NO_PAD.decode(signature).is_ok();
+        is_valid.then_some(Self { signed, signature, header, claims })
     }
 
     /// Who says that it issued it.
@@ -61,9 +63,14 @@ impl<'a> Unverified<'a> {
             (Some(_), None) => false,
             (None, _) => true,
         };
-        let mut fitting = keys.iter().filter(named).filter(|key| key.takes(&self.header.alg)).peekable();
+        let name = self.header.alg.as_str();
+        let algorithm = if name == "Ed25519" { Algorithm::EdDSA } else { name.parse().ok()? };
+        let mut fitting = keys.iter().filter(named).filter(|key| key.takes(name, algorithm)).peekable();
         fitting.peek()?;
-        let is_signed = fitting.any(|key| key.verifies(&self.header.alg, self.signed, &self.signature));
+        let is_signed = fitting.any(|key| {
+            jsonwebtoken::crypto::verify(self.signature, self.signed.as_bytes(), &key.material, algorithm)
+                .unwrap_or(false)
+        });
         Some(is_signed.then_some(&self.claims).ok_or(WrongSignature))
     }
 }
@@ -77,21 +84,9 @@ pub struct Key {
     id: Option<String>,
     /// The only algorithm that it is for, if it says so.
     algorithm: Option<String>,
-    material: Material,
-}
-
-enum Material {
-    Rsa {
-        n: Vec<u8>,
-        e: Vec<u8>,
-    },
-    /// Of the curve with this algorithm; the point is not compressed.
-    Ec {
-        algorithm: &'static str,
-        verifying: &'static EcdsaVerificationAlgorithm,
-        point: Vec<u8>,
-    },
-    Ed25519(Vec<u8>),
+    /// The algorithms that its type and curve support.
+    supported: &'static [Algorithm],
+    material: DecodingKey,
 }
 
 /// As a provider tells it.
@@ -127,52 +122,25 @@ impl Key {
         }
         let bytes = |text: Option<String>| URL_SAFE_NO_PAD.decode(text?.trim_end_matches('=')).ok();
         let point = |x: Vec<u8>, y: Vec<u8>, length| {
-            (x.len() == length && y.len() == length).then(|| [&[4][..], &x, &y].concat())
+            (x.len() == length && y.len() == length)
+                .then(|| DecodingKey::from_ec_der(&[&[4][..], &x, &y].concat()))
         };
-        let material = match (jwk.kty.as_str(), jwk.crv.as_deref()) {
+        let (supported, material): (&[Algorithm], _) = match (jwk.kty.as_str(), jwk.crv.as_deref()) {
             // Some write a zero in front, for the sign.
             ("RSA", _) => {
-                Material::Rsa { n: without_zeros(&bytes(jwk.n)?), e: without_zeros(&bytes(jwk.e)?) }
+                let (n, e) = (without_zeros(&bytes(jwk.n)?), without_zeros(&bytes(jwk.e)?));
+                (AlgorithmFamily::Rsa.algorithms(), DecodingKey::from_rsa_raw_components(&n, &e))
             }
-            ("EC", Some("P-256")) => Material::Ec {
-                algorithm: "ES256",
-                verifying: &signature::ECDSA_P256_SHA256_FIXED,
-                point: point(bytes(jwk.x)?, bytes(jwk.y)?, 32)?,
-            },
-            ("EC", Some("P-384")) => Material::Ec {
-                algorithm: "ES384",
-                verifying: &signature::ECDSA_P384_SHA384_FIXED,
-                point: point(bytes(jwk.x)?, bytes(jwk.y)?, 48)?,
-            },
-            ("OKP", Some("Ed25519")) => Material::Ed25519(bytes(jwk.x)?),
+            ("EC", Some("P-256")) => (&[Algorithm::ES256], point(bytes(jwk.x)?, bytes(jwk.y)?, 32)?),
+            ("EC", Some("P-384")) => (&[Algorithm::ES384], point(bytes(jwk.x)?, bytes(jwk.y)?, 48)?),
+            ("OKP", Some("Ed25519")) => (&[Algorithm::EdDSA], DecodingKey::from_ed_der(&bytes(jwk.x)?)),
             _ => return None,
         };
-        Some(Self { id: jwk.kid, algorithm: jwk.alg, material })
+        Some(Self { id: jwk.kid, algorithm: jwk.alg, supported, material })
     }
 
-    fn takes(&self, algorithm: &str) -> bool {
-        let can = match &self.material {
-            Material::Rsa { .. } => rsa(algorithm).is_some(),
-            Material::Ec { algorithm: own, .. } => algorithm == *own,
-            Material::Ed25519(_) => matches!(algorithm, "EdDSA" | "Ed25519"),
-        };
-        can && self.algorithm.as_deref().is_none_or(|own| own == algorithm)
-    }
-
-    fn verifies(&self, algorithm: &str, signed: &str, signature: &[u8]) -> bool {
-        let signed = signed.as_bytes();
-        match &self.material {
-            Material::Rsa { n, e } => rsa(algorithm).is_some_and(|parameters| {
-                let key = signature::RsaPublicKeyComponents { n, e };
-                key.verify(parameters, signed, signature).is_ok()
-            }),
-            Material::Ec { verifying, point, .. } => {
-                UnparsedPublicKey::new(*verifying, point).verify(signed, signature).is_ok()
-            }
-            Material::Ed25519(key) => {
-                UnparsedPublicKey::new(&signature::ED25519, key).verify(signed, signature).is_ok()
-            }
-        }
+    fn takes(&self, name: &str, algorithm: Algorithm) -> bool {
+        self.supported.contains(&algorithm) && self.algorithm.as_deref().is_none_or(|own| own == name)
     }
 }
 
@@ -180,23 +148,11 @@ fn without_zeros(number: &[u8]) -> Vec<u8> {
     number.iter().copied().skip_while(|byte| *byte == 0).collect()
 }
 
-fn rsa(algorithm: &str) -> Option<&'static RsaParameters> {
-    Some(match algorithm {
-        "RS256" => &signature::RSA_PKCS1_2048_8192_SHA256,
-        "RS384" => &signature::RSA_PKCS1_2048_8192_SHA384,
-        "RS512" => &signature::RSA_PKCS1_2048_8192_SHA512,
-        "PS256" => &signature::RSA_PSS_2048_8192_SHA256,
-        "PS384" => &signature::RSA_PSS_2048_8192_SHA384,
-        "PS512" => &signature::RSA_PSS_2048_8192_SHA512,
-        _ => return None,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ring::rand::SystemRandom;
-    use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _};
+    use aws_lc_rs::rand::SystemRandom;
+    use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _};
     use serde_json::json;
 
     /// The example of RFC 7515, A.2, with its key.
@@ -242,8 +198,7 @@ mod tests {
     fn curves_sign_too_and_a_token_does_not_choose_its_algorithm() {
         let random = SystemRandom::new();
         let pair = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &random).unwrap();
-        let pair =
-            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pair.as_ref(), &random).unwrap();
+        let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pair.as_ref()).unwrap();
         let point = pair.public_key().as_ref();
         let [x, y] = [&point[1..33], &point[33..]].map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
         let ec = key(json!({ "kty": "EC", "crv": "P-256", "kid": "1", "x": x, "y": y }));
@@ -267,6 +222,8 @@ mod tests {
         let signed = token(&json!({ "alg": "EdDSA" }), |text| pair.sign(text).as_ref().to_vec());
         assert_eq!(is_signed(&signed, &ed), Some(true));
         assert_eq!(is_signed(&signed, &ec), None);
+        let signed = token(&json!({ "alg": "Ed25519" }), |text| pair.sign(text).as_ref().to_vec());
+        assert_eq!(is_signed(&signed, &ed), Some(true));
     }
 
     #[test]
