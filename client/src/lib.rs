@@ -9,6 +9,7 @@ pub mod native;
 mod signed;
 mod tls;
 pub mod token;
+mod xml;
 
 pub use body::{Body, Pattern};
 
@@ -16,7 +17,6 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, Response, StatusCode, header};
 use http_body_util::BodyExt;
 use hyper::body::{Frame, Incoming};
-use rusty_s3::actions::ListObjectsV2;
 use signed::{Access, Call, Service, bucket_path, object_path};
 use std::path::Path;
 use std::time::Duration;
@@ -165,7 +165,7 @@ impl S3 {
         let mut call = Call::new(Method::GET, bucket_path(&self.bucket)?);
         call.query = [("versions", ""), ("encoding-type", "url"), ("prefix", prefix)].map(owned).into();
         let page = all_of(self.service.send(call).await?.into_body()).await?;
-        Ok(String::from_utf8_lossy(&page).matches("<VersionId>").count())
+        Ok(xml::elements(&String::from_utf8_lossy(&page), "VersionId").count())
     }
 
     /// Stores an object; returns its ETag without quotes.
@@ -253,16 +253,11 @@ impl S3 {
         let response = self.service.send(call).await?;
         let body = all_of(response.into_body()).await?;
         let text = std::str::from_utf8(&body).map_err(|error| ClientError::Malformed(error.to_string()))?;
-        let page =
-            ListObjectsV2::parse_response(text).map_err(|error| ClientError::Malformed(error.to_string()))?;
+        let page = xml::object_page(text)?;
         Ok(Listing {
-            objects: page
-                .contents
-                .into_iter()
-                .map(|object| (object.key, object.size.unwrap_or_default()))
-                .collect(),
-            prefixes: page.common_prefixes.into_iter().map(|prefix| prefix.prefix).collect(),
-            next: page.next_continuation_token,
+            objects: page.objects.into_iter().map(|object| (object.key, object.size)).collect(),
+            prefixes: page.prefixes,
+            next: page.next_token,
         })
     }
 }

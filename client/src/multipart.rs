@@ -1,9 +1,8 @@
 //! Uploads in parts.
 
-use crate::{Body, ClientError, S3, all_of, unquoted};
+use crate::{Body, ClientError, S3, all_of, unquoted, xml};
 use bytes::Bytes;
 use http::{Method, StatusCode, header};
-use rusty_s3::actions::CreateMultipartUpload;
 use std::fmt::Write as _;
 
 impl S3 {
@@ -12,9 +11,7 @@ impl S3 {
         let mut call = self.call(Method::POST, key)?;
         call.query = vec![("uploads", String::new())];
         let answer = all_of(self.service.send(call).await?.into_body()).await?;
-        let created = CreateMultipartUpload::parse_response(&String::from_utf8_lossy(&answer))
-            .map_err(|error| ClientError::Malformed(error.to_string()))?;
-        Ok(created.upload_id().to_owned())
+        xml::upload_id(&String::from_utf8_lossy(&answer))
     }
 
     /// Stores a part, 1 to 10,000; returns its ETag without quotes.

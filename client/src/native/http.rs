@@ -13,18 +13,17 @@ use self::headers::{
     CHECKSUM_MODE, KINDS, Named, base64, checksum_header, checksum_name, checksums, conditions, etag, iso_ms,
     kept, object, parse_checksum, parse_etag, precondition, type_name, unnameable,
 };
-use self::xml::text_of;
 use super::config::{ClientConfig, CompleteOptions, GetOptions, ListOptions, PutOptions, Target};
 use super::digest::{ChecksumVerifier, sha256_of};
 use super::error::{Error, Failure, too_long, unexpected};
 use super::put::StoredAs;
 use super::results::{Bucket, Completed, Deleted, Got, Head, Served, Stored};
 use crate::signed::{Access, Call, Service, bucket_path, object_path};
+use crate::xml::{object_page, text_of, upload_id};
 use crate::{Body, ClientError, all_of, next_frame};
 use bytes::Bytes;
 use http::{HeaderMap, Method, Response};
 use hyper::body::Incoming;
-use rusty_s3::actions::{CreateMultipartUpload, ListObjectsV2};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_rdma::{Buffer, Frozen};
 use tenfour_types::native::{Entry, From, NamedPart, Precondition, Range, VersionEntry, Versions};
@@ -266,22 +265,22 @@ impl HttpClient {
                 From::Token(token) => call.query.push(("continuation-token", token.clone())),
             }
             let text = text(self.send(call, false).await?, false).await?;
-            let page = ListObjectsV2::parse_response(&text).map_err(|_| unexpected())?;
+            let page = object_page(&text).map_err(|_| unexpected())?;
             let mut entries: Vec<Entry> = Vec::new();
-            for object in page.contents {
+            for object in page.objects {
                 entries.push(Entry::Object {
                     key: object.key,
-                    size: object.size.unwrap_or_default(),
+                    size: object.size,
                     etag: object.etag.as_deref().and_then(parse_etag).ok_or_else(unexpected)?,
                     modified_ms: object.last_modified.as_deref().and_then(iso_ms).unwrap_or(0),
                     checksums: Vec::new(),
                 });
             }
-            entries.extend(page.common_prefixes.into_iter().map(|prefix| Entry::CommonPrefix(prefix.prefix)));
+            entries.extend(page.prefixes.into_iter().map(Entry::CommonPrefix));
             entries.sort_by(|a, b| sort_key(a).cmp(sort_key(b)));
             left = left.saturating_sub(entries.len() as u64);
             take(entries);
-            match page.next_continuation_token {
+            match page.next_token {
                 Some(token) if left > 0 => from = From::Token(token),
                 next => return Ok((next, served())),
             }
@@ -303,8 +302,7 @@ impl HttpClient {
             call.headers.push(("x-amz-checksum-type".to_owned(), type_name(full_object).to_owned()));
         }
         let text = text(self.send(call, true).await?, true).await?;
-        let created = CreateMultipartUpload::parse_response(&text).map_err(|_| unexpected())?;
-        Ok(created.upload_id().to_owned())
+        upload_id(&text).map_err(|_| unexpected())
     }
 
     pub(super) async fn complete_upload(

@@ -1,8 +1,8 @@
 //! What an error over HTTP says of the request's outcome, and of trying again.
 
-use super::xml::text_of;
 use crate::ClientError;
 use crate::native::error::{Error, Failure};
+use crate::xml::text_of;
 use http::StatusCode;
 use tenfour_types::native::{Refusal, Retry};
 

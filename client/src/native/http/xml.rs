@@ -2,49 +2,23 @@
 
 use super::headers::{iso_ms, parse_etag};
 use crate::native::results::Bucket;
+use crate::xml::{elements, root, text_of, url_decode};
 use tenfour_types::ETag;
 use tenfour_types::native::{NamedPart, VersionEntry};
 
-/// The text of the first element of this name, unescaped.
-pub(super) fn text_of(xml: &str, name: &str) -> Option<String> {
-    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
-    let (text, _) = rest.split_once(&format!("</{name}>"))?;
-    let text = text.replace("&lt;", "<").replace("&gt;", ">").replace("&quot;", "\"").replace("&apos;", "'");
-    Some(text.replace("&amp;", "&"))
-}
-
 /// The text of an element whose characters were URL-encoded.
 fn decoded(xml: &str, name: &str) -> Option<String> {
-    let text = text_of(xml, name)?;
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        bytes.push(match byte {
-            b'%' => {
-                let digits = [rest.next()?, rest.next()?];
-                u8::from_str_radix(std::str::from_utf8(&digits).ok()?, 16).ok()?
-            }
-            b'+' => b' ',
-            byte => byte,
-        });
-    }
-    String::from_utf8(bytes).ok()
-}
-
-/// The elements of this name, in order.
-fn elements<'a>(xml: &'a str, name: &str) -> Vec<&'a str> {
-    let (begin, end) = (format!("<{name}>"), format!("</{name}>"));
-    xml.split(&begin).skip(1).filter_map(|rest| Some(rest.split_once(&end)?.0)).collect()
+    url_decode(&text_of(xml, name)?)
 }
 
 /// The answer to ListBuckets.
 pub(super) fn buckets(xml: &str) -> Option<Vec<Bucket>> {
-    xml.contains("<ListAllMyBucketsResult").then_some(())?;
+    root(xml, "ListAllMyBucketsResult").ok()?;
     let bucket = |entry| {
         let created_ms = text_of(entry, "CreationDate").as_deref().and_then(iso_ms).unwrap_or(0);
         Some(Bucket { name: text_of(entry, "Name")?, created_ms })
     };
-    elements(xml, "Bucket").into_iter().map(bucket).collect()
+    elements(xml, "Bucket").map(bucket).collect()
 }
 
 /// The answer to ListObjectVersions: versions, markers and common prefixes, in the order of keys and the latest of a key first, and where to go on.
