@@ -1,6 +1,5 @@
 //! The key of one object, or of one upload.
 
-use ring::rand::{SecureRandom as _, SystemRandom};
 use std::fmt;
 use std::sync::Arc;
 use zeroize::Zeroizing;
@@ -20,7 +19,7 @@ impl DataKey {
     #[allow(clippy::expect_used)] // Linux has had them since it booted.
     pub fn random() -> Self {
         let mut bytes = Zeroizing::new([0; KEY_BYTES]);
-        SystemRandom::new().fill(&mut *bytes).expect("the operating system gives random bytes");
+        getrandom::fill(&mut *bytes).expect("the operating system gives random bytes");
         Self(Arc::new(bytes))
     }
 

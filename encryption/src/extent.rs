@@ -13,7 +13,6 @@
 use crate::{Damaged, DataKey};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
-use ring::rand::{SecureRandom as _, SystemRandom};
 use std::ops::Range;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{Extent, StripeId};
@@ -71,7 +70,7 @@ impl Sealer {
     #[allow(clippy::expect_used)] // Linux has had them since it booted.
     pub(crate) fn new(key: &DataKey, stripe: StripeId, offset: u32) -> Self {
         let mut nonce = [0; NONCE_LEN];
-        SystemRandom::new().fill(&mut nonce).expect("the operating system gives random bytes");
+        getrandom::fill(&mut nonce).expect("the operating system gives random bytes");
         Self { key: derive(key, stripe, offset), nonce, next: 0 }
     }
 

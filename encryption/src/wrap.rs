@@ -7,7 +7,6 @@ use crate::data_key::KEY_BYTES;
 use crate::{Damaged, DataKey};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
-use ring::rand::{SecureRandom as _, SystemRandom};
 use std::fmt;
 use zeroize::Zeroizing;
 
@@ -49,7 +48,7 @@ impl WrappingKey {
         let mut wrapped = vec![0; WRAPPED_BYTES];
         let (salt, sealed) = wrapped.split_at_mut(SALT_BYTES);
         let (sealed, tag) = sealed.split_at_mut(KEY_BYTES);
-        SystemRandom::new().fill(salt).expect("the operating system gives random bytes");
+        getrandom::fill(salt).expect("the operating system gives random bytes");
         sealed.copy_from_slice(key.bytes());
         let made = self.derive(salt).seal_in_place_separate_tag(nonce(), Aad::from(context), sealed);
         tag.copy_from_slice(made.expect("a key is short").as_ref());

@@ -9,16 +9,16 @@
 //! As text it is base64 for URLs. The key comes from a secret in one of IAM's documents, and so does the secret key of every session, by its access
 //! key. Who removes that document, or puts another in its place, ends all sessions. Who gives a user another secret key ends those of that user.
 
+use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use chacha20poly1305::aead::{AeadInPlace, KeyInit};
-use chacha20poly1305::{Key, Tag, XChaCha20Poly1305, XNonce};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tenfour_access::Session;
 use tenfour_access::session::SessionOf;
 use tenfour_metadata::api::Config;
 use thiserror::Error;
+use zeroize::Zeroizing;
 
 /// The document with the secret.
 pub const KEY_DOCUMENT: &str = "sts/key";
@@ -57,7 +57,7 @@ pub enum TokenError {
 
 /// What all gateways know alike, and nobody else.
 pub struct Keys {
-    cipher: XChaCha20Poly1305,
+    tokens: Zeroizing<[u8; 32]>,
     secrets: [u8; 32],
     digests: [u8; 32],
 }
@@ -124,9 +124,12 @@ pub fn is_in_force(config: &Config, session: &Session, secret_key: &str) -> bool
 
 impl Keys {
     fn new(secret: &[u8; 32]) -> Self {
-        let cipher = XChaCha20Poly1305::new(Key::from_slice(&blake3::derive_key(TOKEN_CONTEXT, secret)));
         let derive = |context| blake3::derive_key(context, secret);
-        Self { cipher, secrets: derive(SECRET_CONTEXT), digests: derive(DIGEST_CONTEXT) }
+        Self {
+            tokens: derive(TOKEN_CONTEXT).into(),
+            secrets: derive(SECRET_CONTEXT),
+            digests: derive(DIGEST_CONTEXT),
+        }
     }
 
     /// What stands for a user's secret key in its sessions.
@@ -147,11 +150,11 @@ impl Keys {
         sealed.extend_from_slice(&config.version.0.to_le_bytes());
         let head = sealed.clone();
         let mut content = serde_json::to_vec(session).ok()?;
-        let nonce = XNonce::from(nonce);
-        let tag = self.cipher.encrypt_in_place_detached(&nonce, &head, &mut content).ok()?;
+        let (cipher, short_nonce) = xchacha20_poly1305(&self.tokens, &nonce)?;
+        let tag = cipher.seal_in_place_separate_tag(short_nonce, Aad::from(head), &mut content).ok()?;
         sealed.extend_from_slice(&nonce);
         sealed.extend_from_slice(&content);
-        sealed.extend_from_slice(&tag);
+        sealed.extend_from_slice(tag.as_ref());
         Some(URL_SAFE_NO_PAD.encode(sealed)).filter(|token| token.len() <= TOKEN_BYTES_MAX)
     }
 
@@ -160,10 +163,41 @@ impl Keys {
         let (nonce, rest) = rest.split_first_chunk::<NONCE_BYTES>()?;
         let (content, tag) = rest.split_last_chunk::<TAG_BYTES>()?;
         let mut content = content.to_vec();
-        let (nonce, tag) = (XNonce::from(*nonce), Tag::from(*tag));
-        self.cipher.decrypt_in_place_detached(&nonce, head, &mut content, &tag).ok()?;
+        let (cipher, short_nonce) = xchacha20_poly1305(&self.tokens, nonce)?;
+        cipher.open_in_place_separate_tag(short_nonce, Aad::from(head), tag, &mut content).ok()?;
         serde_json::from_slice(&content).ok().filter(|_| head[0] == FORMAT)
     }
+}
+
+/// Reduces XChaCha20-Poly1305, which aws-lc-rs lacks, to a ChaCha20-Poly1305 key and nonce
+/// (draft-irtf-cfrg-xchacha, section 2).
+fn xchacha20_poly1305(key: &[u8; 32], nonce: &[u8; NONCE_BYTES]) -> Option<(LessSafeKey, Nonce)> {
+    let subkey = hchacha20(key, nonce.first_chunk()?);
+    let mut short_nonce = [0; 12];
+    short_nonce[4..].copy_from_slice(&nonce[16..]);
+    let key = UnboundKey::new(&CHACHA20_POLY1305, &*subkey).ok()?;
+    Some((LessSafeKey::new(key), Nonce::assume_unique_for_key(short_nonce)))
+}
+
+/// The first and last rows of the ChaCha state after 20 rounds.
+fn hchacha20(key: &[u8; 32], nonce: &[u8; 16]) -> Zeroizing<[u8; 32]> {
+    const COLUMNS: [[usize; 4]; 4] = [[0, 4, 8, 12], [1, 5, 9, 13], [2, 6, 10, 14], [3, 7, 11, 15]];
+    const DIAGONALS: [[usize; 4]; 4] = [[0, 5, 10, 15], [1, 6, 11, 12], [2, 7, 8, 13], [3, 4, 9, 14]];
+    let mut state = Zeroizing::new([0u32; 16]);
+    let input = [&b"expand 32-byte k"[..], key, nonce].into_iter().flat_map(|part| part.as_chunks().0);
+    state.iter_mut().zip(input).for_each(|(word, bytes)| *word = u32::from_le_bytes(*bytes));
+    for _ in 0..10 {
+        for [a, b, c, d] in COLUMNS.into_iter().chain(DIAGONALS) {
+            for (x, y, z, bits) in [(a, b, d, 16), (c, d, b, 12), (a, b, d, 8), (c, d, b, 7)] {
+                state[x] = state[x].wrapping_add(state[y]);
+                state[z] = (state[z] ^ state[x]).rotate_left(bits);
+            }
+        }
+    }
+    let mut subkey = Zeroizing::new([0; 32]);
+    let output = state[..4].iter().chain(&state[12..]);
+    subkey.as_chunks_mut().0.iter_mut().zip(output).for_each(|(bytes, word)| *bytes = word.to_le_bytes());
+    subkey
 }
 
 #[cfg(test)]
@@ -197,6 +231,19 @@ mod tests {
         assert_eq!(session(&config, &token, "ASIAEXAMPLE", 999), Ok(issued()));
         assert_eq!(session(&config, &token, "ASIAEXAMPLE", 1000), Err(TokenError::Expired));
         assert_eq!(session(&config, &token, "ASIAOTHER", 999), Err(TokenError::Invalid));
+    }
+
+    /// The vector of draft-irtf-cfrg-xchacha, appendix A.3.1.
+    #[test]
+    fn xchacha20_poly1305_matches_the_specification() {
+        let key = std::array::from_fn(|at| 0x80 + at as u8);
+        let nonce = std::array::from_fn(|at| 0x40 + at as u8);
+        let aad = Aad::from(b"PQRS\xc0\xc1\xc2\xc3\xc4\xc5\xc6\xc7");
+        let mut text = *b"Ladies and Gentlemen of the class of '99: If I could offer you only one tip \
+                          for the future, sunscreen would be it.";
+        let (cipher, nonce) = xchacha20_poly1305(&key, &nonce).unwrap();
+        let tag = cipher.seal_in_place_separate_tag(nonce, aad, &mut text).unwrap();
+        assert_eq!(hex::encode(tag), "c0875924c1c7987947deafd8780acf49");
     }
 
     #[test]

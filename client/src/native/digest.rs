@@ -1,7 +1,7 @@
 //! Digests of objects, computed a piece at a time: whoever waits for a call can stop waiting between two.
 
+use aws_lc_rs::digest::{Context, SHA256};
 use crc_fast::CrcAlgorithm;
-use sha2::{Digest as _, Sha256};
 use tenfour_types::{Checksum, ChecksumKind};
 
 /// Bytes at once; some milliseconds on a slow processor.
@@ -26,9 +26,11 @@ pub(super) async fn blake3_of(bytes: &[u8]) -> [u8; 32] {
 
 /// What a signature over HTTP covers.
 pub(super) async fn sha256_of(bytes: &[u8]) -> [u8; 32] {
-    let mut hasher = Sha256::new();
+    let mut hasher = Context::new(&SHA256);
     each_piece(bytes, |piece| hasher.update(piece)).await;
-    hasher.finalize().into()
+    let mut sha256 = [0; 32];
+    sha256.copy_from_slice(hasher.finish().as_ref());
+    sha256
 }
 
 /// Compares an object that arrives over HTTP with a checksum of all of its bytes, if there is one that is known here: every kind but
@@ -40,7 +42,7 @@ pub(super) struct ChecksumVerifier {
 
 enum Hasher {
     Crc(crc_fast::Digest),
-    Sha256(Sha256),
+    Sha256(Context),
 }
 
 impl ChecksumVerifier {
@@ -52,7 +54,7 @@ impl ChecksumVerifier {
                 ChecksumKind::Crc32 => crc(CrcAlgorithm::Crc32IsoHdlc),
                 ChecksumKind::Crc32c => crc(CrcAlgorithm::Crc32Iscsi),
                 ChecksumKind::Crc64Nvme => crc(CrcAlgorithm::Crc64Nvme),
-                ChecksumKind::Sha256 => Some(Hasher::Sha256(Sha256::new())),
+                ChecksumKind::Sha256 => Some(Hasher::Sha256(Context::new(&SHA256))),
                 ChecksumKind::Sha1 => None,
             };
             Some(Self { expected: checksum.value.clone(), hasher: hasher? })
@@ -71,7 +73,7 @@ impl ChecksumVerifier {
         match self.hasher {
             // A CRC is the last bytes of the number.
             Hasher::Crc(digest) => digest.finalize().to_be_bytes().ends_with(&self.expected),
-            Hasher::Sha256(digest) => digest.finalize()[..] == self.expected,
+            Hasher::Sha256(digest) => digest.finish().as_ref() == self.expected,
         }
     }
 }
@@ -109,6 +111,6 @@ mod tests {
     async fn pieces_make_the_digest_of_the_whole() {
         let bytes = vec![7; 2 * PIECE_BYTES + 1];
         assert_eq!(blake3_of(&bytes).await, *blake3::hash(&bytes).as_bytes());
-        assert_eq!(sha256_of(&bytes).await[..], Sha256::digest(&bytes)[..]);
+        assert_eq!(sha256_of(&bytes).await[..], *aws_lc_rs::digest::digest(&SHA256, &bytes).as_ref());
     }
 }

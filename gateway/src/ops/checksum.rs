@@ -5,9 +5,8 @@
 //! that was neither asked for nor has to be kept.
 
 use crate::transfer::Digested;
+use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 use crc_fast::CrcAlgorithm;
-use sha1::Sha1;
-use sha2::{Digest as _, Sha256};
 use tenfour_erasure::Md5;
 use tenfour_types::{Checksum, ChecksumKind, ETag};
 
@@ -74,8 +73,7 @@ pub struct Hasher {
 
 enum State {
     Crc(crc_fast::Digest),
-    Sha1(Sha1),
-    Sha256(Sha256),
+    Sha(Context),
 }
 
 impl Hasher {
@@ -83,8 +81,8 @@ impl Hasher {
     pub fn new(kind: ChecksumKind) -> Self {
         let state = match algorithm(kind) {
             Some(algorithm) => State::Crc(crc_fast::Digest::new(algorithm)),
-            None if kind == ChecksumKind::Sha1 => State::Sha1(Sha1::new()),
-            None => State::Sha256(Sha256::new()),
+            None if kind == ChecksumKind::Sha1 => State::Sha(Context::new(&SHA1_FOR_LEGACY_USE_ONLY)),
+            None => State::Sha(Context::new(&SHA256)),
         };
         Self { kind, state }
     }
@@ -98,8 +96,7 @@ impl Hasher {
     pub fn update(&mut self, bytes: &[u8]) {
         match &mut self.state {
             State::Crc(digest) => digest.update(bytes),
-            State::Sha1(digest) => digest.update(bytes),
-            State::Sha256(digest) => digest.update(bytes),
+            State::Sha(digest) => digest.update(bytes),
         }
     }
 
@@ -107,8 +104,7 @@ impl Hasher {
     pub fn finish(self) -> Checksum {
         let value = match self.state {
             State::Crc(digest) => crc_bytes(self.kind, digest.finalize()),
-            State::Sha1(digest) => digest.finalize().to_vec(),
-            State::Sha256(digest) => digest.finalize().to_vec(),
+            State::Sha(digest) => digest.finish().as_ref().to_vec(),
         };
         Checksum { kind: self.kind, value, parts: None }
     }
@@ -198,6 +194,7 @@ fn number(bytes: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use md5::Digest as _;
     use proptest::prelude::*;
 
     fn of(kind: ChecksumKind, bytes: &[u8]) -> Checksum {

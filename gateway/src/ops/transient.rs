@@ -2,7 +2,7 @@
 //! what the client gave, and not kept with the object: what is stored of an object has the kinds of [`super::checksum`].
 
 use crate::transfer::SourceError;
-use sha2::{Digest as _, Sha512};
+use aws_lc_rs::digest::{Context, SHA512};
 use tenfour_erasure::Md5;
 use xxhash_rust::xxh3::Xxh3;
 use xxhash_rust::xxh64::Xxh64;
@@ -69,7 +69,7 @@ pub struct TransientCheck {
 
 enum State {
     Md5(Md5),
-    Sha512(Sha512),
+    Sha512(Context),
     Xxhash64(Xxh64),
     Xxhash3(Box<Xxh3>),
 }
@@ -79,7 +79,7 @@ impl TransientCheck {
     pub fn new(given: Transient) -> Self {
         let state = match given.kind {
             TransientKind::Md5 => State::Md5(Md5::new()),
-            TransientKind::Sha512 => State::Sha512(Sha512::new()),
+            TransientKind::Sha512 => State::Sha512(Context::new(&SHA512)),
             TransientKind::Xxhash64 => State::Xxhash64(Xxh64::new(0)),
             TransientKind::Xxhash3 | TransientKind::Xxhash128 => State::Xxhash3(Box::new(Xxh3::new())),
         };
@@ -104,7 +104,7 @@ impl TransientCheck {
         let kind = self.given.kind;
         let value = match self.state {
             State::Md5(digest) => digest.finish().to_vec(),
-            State::Sha512(digest) => digest.finalize().to_vec(),
+            State::Sha512(digest) => digest.finish().as_ref().to_vec(),
             State::Xxhash64(digest) => digest.digest().to_be_bytes().to_vec(),
             State::Xxhash3(digest) if kind == TransientKind::Xxhash128 => {
                 digest.digest128().to_be_bytes().to_vec()

@@ -336,7 +336,7 @@ mod tests {
             hasher.finish()
         };
         let checksums = [ChecksumKind::Crc64Nvme, ChecksumKind::Sha1].map(checksum).to_vec();
-        let etag = ETag { md5: <md5::Md5 as sha2::Digest>::digest(bytes).into(), parts: None };
+        let etag = ETag { md5: <md5::Md5 as md5::Digest>::digest(bytes).into(), parts: None };
         let version = CommandId { lease: LeaseId(1), sequence: u64::from(number) };
         Part { number, version, size, etag, checksums, modified_ms: 0, extents: Vec::new() }
     }

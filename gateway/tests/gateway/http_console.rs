@@ -3,6 +3,7 @@
 use crate::support::client::{Answer, Call, send};
 use crate::support::model::Model;
 use crate::support::{ALICE, World};
+use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http_body_util::{BodyExt as _, Full};
@@ -11,7 +12,6 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -235,7 +235,10 @@ async fn people_sign_in_with_an_identity_provider() {
     let [(proof, form)] = &exchanged[..] else { panic!("one exchange: {exchanged:?}") };
     // RFC 6749 has both parts encoded before they are joined.
     assert_eq!(proof, "Basic dGVuZm91cjpzM2NyZXQlMkYx");
-    assert_eq!(URL_SAFE_NO_PAD.encode(Sha256::digest(&form["code_verifier"])), asked["code_challenge"]);
+    assert_eq!(
+        URL_SAFE_NO_PAD.encode(digest(&SHA256, form["code_verifier"].as_bytes())),
+        asked["code_challenge"]
+    );
     assert_eq!(form["code"], "c0de");
     assert!(!form.contains_key("client_id"), "Basic authentication already names the client");
 

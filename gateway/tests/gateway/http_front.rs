@@ -4,11 +4,11 @@
 use crate::support::client::{Call, form, send};
 use crate::support::model::{BREAKS, COMPLETES, Model};
 use crate::support::{ALICE, BOB, World};
+use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{Request, StatusCode};
-use sha2::{Digest as _, Sha256};
 use std::process::{Command, Output};
 use std::time::Duration;
 use tenfour_gateway::http::{HEALTH_PATH, HttpConfig};
@@ -271,7 +271,8 @@ async fn the_checksum_of_a_completed_upload_may_say_its_parts() {
         "<CompleteMultipartUpload><Part><ETag>{tag}</ETag><PartNumber>1</PartNumber></Part></CompleteMultipartUpload>"
     );
     let complete = |data: &[u8]| {
-        let sum = base64::engine::general_purpose::STANDARD.encode(Sha256::digest(Sha256::digest(data)));
+        let sum =
+            base64::engine::general_purpose::STANDARD.encode(digest(&SHA256, digest(&SHA256, data).as_ref()));
         let call = Call::new("POST", &format!("/photos/k?uploadId={id}"), ALICE).body(list.clone());
         let call = call.header("x-amz-checksum-sha256", &format!("{sum}-1"));
         let address = world.address;

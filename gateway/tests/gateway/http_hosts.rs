@@ -3,13 +3,12 @@
 use crate::support::client::{Answer, Call, form, send};
 use crate::support::model::Model;
 use crate::support::{ALICE, BOB, World};
+use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use hmac::{Hmac, KeyInit as _, Mac as _};
 use http_body_util::Full;
 use hyper::{Request, StatusCode};
-use sha1::Sha1;
 use std::sync::atomic::Ordering;
 use tenfour_gateway::http::HttpConfig;
 use tenfour_gateway::ops::users::Refresher;
@@ -114,9 +113,9 @@ async fn other_hosts_leave_the_bucket_in_the_path() {
 async fn signatures_of_version_two_are_read_as_they_were_meant() {
     let world = with_buckets().await;
     let until = OffsetDateTime::now_utc().unix_timestamp() + 60;
-    let mut mac = Hmac::<Sha1>::new_from_slice(ALICE.1.as_bytes()).unwrap();
-    mac.update(format!("GET\n\n\n{until}\n/photos/k").as_bytes());
-    let signature = STANDARD.encode(mac.finalize().into_bytes());
+    let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, ALICE.1.as_bytes());
+    let mac = hmac::sign(&secret, format!("GET\n\n\n{until}\n/photos/k").as_bytes());
+    let signature = STANDARD.encode(mac);
     let signature = signature.replace('+', "%2B").replace('/', "%2F").replace('=', "%3D");
     let presigned = |signature: &str| {
         let uri = format!("/k?AWSAccessKeyId={}&Expires={until}&Signature={signature}", ALICE.0);

@@ -3,8 +3,8 @@
 use crate::support::client::{Answer, Call, send};
 use crate::support::door::eventually;
 use crate::support::{ALICE, BOB, World};
+use aws_lc_rs::digest::{self, SHA256};
 use hyper::StatusCode;
-use sha2::{Digest as _, Sha256};
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::task::JoinSet;
 
@@ -123,7 +123,7 @@ async fn a_date_is_no_way_round_the_signature() {
     let mut unsigned = put(ALICE).request(world.address);
     unsigned.headers_mut().remove("authorization");
     assert_eq!(send(world.address, unsigned).await.code(), "AccessDenied");
-    let digest = hex::encode(Sha256::digest("other"));
+    let digest = hex::encode(digest::digest(&SHA256, b"other"));
     assert_eq!(code(put(ALICE).payload(&digest)).await, "XAmzContentSHA256Mismatch");
     assert_eq!(world.model.counts(), (0, 0));
     world.stop().await;
@@ -136,7 +136,7 @@ async fn keys_to_delete_may_be_written_in_ascii() {
         "<Delete><Object><Key>a&#128512;&amp;.png</Key></Object><Object><Key>b</Key></Object></Delete>";
     let delete = |signed: &str| {
         let call = Call::new("POST", "/photos?delete", ALICE).body(list.to_owned());
-        call.payload(&hex::encode(Sha256::digest(signed)))
+        call.payload(&hex::encode(digest::digest(&SHA256, signed.as_bytes())))
     };
     for key in ["a%F0%9F%98%80%26.png", "b"] {
         sent(&world, Call::new("PUT", &format!("/photos/{key}"), ALICE).body("x")).await;

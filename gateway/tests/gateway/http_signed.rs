@@ -3,13 +3,12 @@
 use crate::support::client::{Call, send};
 use crate::support::model::Model;
 use crate::support::{ALICE, BOB, World};
+use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use hmac::{Hmac, KeyInit as _, Mac as _};
 use http_body_util::{BodyExt as _, Full};
 use hyper::{Request, StatusCode};
-use sha1::Sha1;
 use tenfour_client::S3;
 use tenfour_gateway::http::{HttpConfig, SigV2, TlsFiles};
 use tenfour_metadata::api::BucketState;
@@ -96,9 +95,9 @@ fn form_v2(user: (&str, &str), until: OffsetDateTime, more: &[(&str, &str)]) -> 
     let until = until.format(&Rfc3339).unwrap();
     let policy = format!("{{\"expiration\":\"{until}\",\"conditions\":[{}]}}", conditions.join(","));
     let policy = STANDARD.encode(policy);
-    let mut mac = Hmac::<Sha1>::new_from_slice(user.1.as_bytes()).unwrap();
-    mac.update(policy.as_bytes());
-    let signature = STANDARD.encode(mac.finalize().into_bytes());
+    let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, user.1.as_bytes());
+    let mac = hmac::sign(&secret, policy.as_bytes());
+    let signature = STANDARD.encode(mac);
     let signed = [("AWSAccessKeyId", user.0), ("policy", &policy), ("signature", &signature)];
     let mut body = String::new();
     for (name, value) in fields.iter().chain(&signed) {

@@ -2,6 +2,7 @@
 
 use crate::support::client::{Answer, Call};
 use crate::support::{ALICE, World};
+use aws_lc_rs::digest::SHA512;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
@@ -10,7 +11,6 @@ use proptest::test_runner::{Config, TestCaseError, TestRunner};
 use quick_xml::Reader;
 use quick_xml::escape::resolve_xml_entity;
 use quick_xml::events::Event;
-use sha2::{Digest as _, Sha512};
 
 async fn with_bucket() -> World {
     let world = World::start().await;
@@ -234,7 +234,7 @@ async fn checksums_of_all_kinds_are_verified() {
     // Of `hello world`, computed with `awscrt.checksums` and Python's hashlib.
     for (kind, right) in [
         ("md5", "XrY7u+Ae7tCTyyK7j1rNww==".to_owned()),
-        ("sha512", STANDARD.encode(Sha512::digest("hello world"))),
+        ("sha512", STANDARD.encode(aws_lc_rs::digest::digest(&SHA512, b"hello world"))),
         ("xxhash64", "RatnNLIeaWg=".to_owned()),
         ("xxhash3", "1Eex6kDmmIs=".to_owned()),
         ("xxhash128", "340J6T+HSQCpm4d1zBW2xw==".to_owned()),
@@ -276,7 +276,7 @@ async fn a_document_in_chunks_is_held_against_its_trailer() {
     sent(&world, Call::new("PUT", "/photos/k", ALICE).body("x")).await;
     let list = "<Delete><Object><Key>k</Key></Object></Delete>";
     let delete = |digest: &[u8]| {
-        let trailer = STANDARD.encode(Sha512::digest(digest));
+        let trailer = STANDARD.encode(aws_lc_rs::digest::digest(&SHA512, digest));
         let body = format!("{:x}\r\n{list}\r\n0\r\nx-amz-checksum-sha512:{trailer}\r\n\r\n", list.len());
         Call::new("POST", "/photos?delete", ALICE)
             .header("x-amz-decoded-content-length", &list.len().to_string())

@@ -3,7 +3,7 @@
 use crate::support::client::{Answer, Call};
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
-use sha2::{Digest as _, Sha256};
+use aws_lc_rs::digest::{SHA256, digest};
 use std::net::SocketAddr;
 use tenfour_metadata::api::{ClusterCommand, User};
 
@@ -50,7 +50,8 @@ async fn thousands_of_lifecycle_rules_fit_and_root_can_still_deny_their_owner() 
     succeeds(Call::new("PUT", "/team-5?policy=", ROOT).body(deny).send(address).await);
     assert_eq!(get().await, "AccessDenied");
     let form = "Action=CreateUser&Version=2010-05-08&UserName=new";
-    let call = Call::new("POST", "/", ROOT).service("iam").payload(&hex::encode(Sha256::digest(form)));
+    let call =
+        Call::new("POST", "/", ROOT).service("iam").payload(&hex::encode(digest(&SHA256, form.as_bytes())));
     succeeds(call.header("content-type", "application/x-www-form-urlencoded").body(form).send(address).await);
 
     serving.abort();

@@ -12,8 +12,7 @@
 //! nonce is the stripe's counter, which no two pieces of a backup share. Cluster, stripe and head are authenticated with the
 //! content: a piece that was altered, cut, or put in the place of another does not open. Nothing here knows what the content means.
 
-use chacha20poly1305::aead::{AeadInPlace, KeyInit};
-use chacha20poly1305::{ChaCha20Poly1305, Key, Nonce, Tag};
+use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tenfour_types::{ClusterId, StripeId};
@@ -47,7 +46,7 @@ pub enum SealError {
 pub struct Sealer {
     cluster: ClusterId,
     salt: [u8; SALT_BYTES],
-    cipher: ChaCha20Poly1305,
+    cipher: LessSafeKey,
 }
 
 impl Sealer {
@@ -71,8 +70,8 @@ impl Sealer {
         let associated = associated(self.cluster, stripe, &out);
         out.extend_from_slice(content);
         let (_, body) = out.split_at_mut(HEAD_BYTES);
-        let tag = self.cipher.encrypt_in_place_detached(&nonce(stripe), &associated, body);
-        out.extend_from_slice(&tag.map_err(|_| SealError::TooLong)?);
+        let tag = self.cipher.seal_in_place_separate_tag(nonce(stripe), Aad::from(associated), body);
+        out.extend_from_slice(tag.map_err(|_| SealError::TooLong)?.as_ref());
         Ok(out)
     }
 }
@@ -93,27 +92,30 @@ pub fn open(
     let (content, tag) = sealed.split_last_chunk::<TAG_BYTES>().ok_or(SealError::Refused)?;
     let mut content = content.to_vec();
     cipher(key, &salt)
-        .decrypt_in_place_detached(
-            &nonce(stripe),
-            &associated(cluster, stripe, head),
+        .open_in_place_separate_tag(
+            nonce(stripe),
+            Aad::from(associated(cluster, stripe, head)),
+            tag,
             &mut content,
-            Tag::from_slice(tag),
         )
         .map_err(|_| SealError::Refused)?;
     Ok(content)
 }
 
-fn cipher(key: &ClusterKey, salt: &[u8; SALT_BYTES]) -> ChaCha20Poly1305 {
+#[allow(clippy::expect_used)] // The key length is a constant.
+fn cipher(key: &ClusterKey, salt: &[u8; SALT_BYTES]) -> LessSafeKey {
     let mut hasher = blake3::Hasher::new_derive_key(KEY_CONTEXT);
     hasher.update(key.expose());
     hasher.update(salt);
-    ChaCha20Poly1305::new(Key::from_slice(hasher.finalize().as_bytes()))
+    LessSafeKey::new(
+        UnboundKey::new(&CHACHA20_POLY1305, hasher.finalize().as_bytes()).expect("the key is 32 bytes"),
+    )
 }
 
 fn nonce(stripe: StripeId) -> Nonce {
     let mut nonce = [0; 12];
     nonce[..8].copy_from_slice(&stripe.counter.to_le_bytes());
-    nonce.into()
+    Nonce::assume_unique_for_key(nonce)
 }
 
 fn associated(cluster: ClusterId, stripe: StripeId, head: &[u8]) -> Vec<u8> {

@@ -12,24 +12,27 @@
 
 use super::payload::Payloads;
 use super::record::{Opener, RecordKeys, Sealer};
-use ring::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral};
-use ring::error::Unspecified;
-use ring::hkdf::{HKDF_SHA256, KeyType, Prk, Salt};
-use ring::rand::SystemRandom;
+use aws_lc_rs::agreement::{PrivateKey, UnparsedPublicKey, X25519, agree};
+use aws_lc_rs::error::Unspecified;
+use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk, Salt};
+use zeroize::Zeroizing;
 
 /// Of a public key.
 pub(crate) const PUBLIC_BYTES: usize = 32;
 
 /// The key pair of one end, for one connection.
 pub(crate) struct Ephemeral {
-    private: EphemeralPrivateKey,
+    private: PrivateKey,
     pub(crate) public: [u8; PUBLIC_BYTES],
 }
 
 impl Ephemeral {
     /// Of the system's numbers: a process that was forked goes on with those of its parent.
     pub(crate) fn generate() -> Result<Self, Unspecified> {
-        let private = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new())?;
+        // Not AWS-LC's generator, whose slow first seeding unencrypted connections need not wait for.
+        let mut seed = Zeroizing::new([0; 32]);
+        getrandom::fill(&mut *seed).map_err(|_| Unspecified)?;
+        let private = PrivateKey::from_private_key(&X25519, &*seed)?;
         let public = private.compute_public_key()?.as_ref().try_into().map_err(|_| Unspecified)?;
         Ok(Self { private, public })
     }
@@ -40,8 +43,8 @@ impl Ephemeral {
         theirs: &[u8; PUBLIC_BYTES],
         session_key: &[u8; 32],
     ) -> Result<Agreed, Unspecified> {
-        agree_ephemeral(self.private, &UnparsedPublicKey::new(&X25519, theirs), |shared| {
-            Agreed(Salt::new(HKDF_SHA256, session_key).extract(shared))
+        agree(&self.private, UnparsedPublicKey::new(&X25519, theirs), Unspecified, |shared| {
+            Ok(Agreed(Salt::new(HKDF_SHA256, session_key).extract(shared)))
         })
     }
 }

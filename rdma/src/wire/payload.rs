@@ -12,8 +12,8 @@
 //! So a WRITE has to be of memory that nobody else holds, no byte is written twice, and nothing is granted for reading.
 
 use super::record::RecordKeys;
+use aws_lc_rs::aead::{Aad, LessSafeKey, Nonce};
 use parking_lot::Mutex;
-use ring::aead::{Aad, LessSafeKey, Nonce, Tag};
 use std::sync::Arc;
 
 const TAG_BYTES: usize = 16;
@@ -76,8 +76,7 @@ impl Landed {
         let Some(written) = range.get_mut(self.offset..).and_then(|rest| rest.get_mut(..self.bytes)) else {
             return false;
         };
-        let opened =
-            self.key.open_in_place_separate_tag(self.nonce, Aad::empty(), Tag::from(self.tag), written, 0..);
+        let opened = self.key.open_in_place_separate_tag(self.nonce, Aad::empty(), &self.tag, written);
         let is_open = opened.is_ok();
         if !is_open {
             written.fill(0);
@@ -196,8 +195,8 @@ impl Sealing<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use aws_lc_rs::hkdf::{HKDF_SHA256, Prk};
     use proptest::prelude::*;
-    use ring::hkdf::{HKDF_SHA256, Prk};
 
     fn ends() -> (Payloads, Payloads) {
         let keys = |seed: u8| RecordKeys::new(Prk::new_less_safe(HKDF_SHA256, &[seed; 32]));

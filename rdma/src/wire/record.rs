@@ -10,8 +10,8 @@
 //! All numbers are little-endian. A record that was changed, repeated, left out or exchanged is not the next one, and ends the stream.
 //! 16 KiB are copied, encrypted and copied again within a core's first cache; and no key encrypts more than 16 GiB.
 
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use ring::hkdf::{HKDF_SHA256, Prk};
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use aws_lc_rs::hkdf::{HKDF_SHA256, Prk};
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;

@@ -13,9 +13,9 @@ use crate::ops::checksum::{Hashers, name};
 use crate::ops::pace::Pace;
 use crate::ops::transient::TransientCheck;
 use crate::transfer::{Digested, Source, SourceError, Summary};
+use aws_lc_rs::digest::{Context as DigestContext, SHA256};
 use bytes::Bytes;
 use hyper::body::{Body, Incoming};
-use sha2::{Digest as _, Sha256};
 use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -145,7 +145,7 @@ pub struct BodySource<B> {
     expected: Expected,
     hashers: Option<Hashers>,
     transient: Option<TransientCheck>,
-    sha256: Option<(Sha256, [u8; 32])>,
+    sha256: Option<(DigestContext, [u8; 32])>,
 }
 
 impl<B> BodySource<B>
@@ -179,7 +179,7 @@ where
             transient: expected.transient.clone().map(TransientCheck::new),
             expected,
             hashers: Some(Hashers::new(kinds)),
-            sha256: sha256.map(|expected| (Sha256::new(), expected)),
+            sha256: sha256.map(|expected| (DigestContext::new(&SHA256), expected)),
         }
     }
 
@@ -233,7 +233,7 @@ where
             return Err(SourceError::Md5Mismatch);
         }
         if let Some((sha256, expected)) = self.sha256.take()
-            && <[u8; 32]>::from(sha256.finalize()) != expected
+            && sha256.finish().as_ref() != expected
         {
             return Err(SourceError::SignatureMismatch);
         }
@@ -378,7 +378,7 @@ mod tests {
                 read => all.extend_from_slice(&buffer[..read]),
             }
         }
-        let md5 = Some(md5::Md5::digest(&all).into());
+        let md5 = Some(<md5::Md5 as md5::Digest>::digest(&all).into());
         let summary =
             source.finish(Digested { etag: ETAG, md5, crc64: Some(tenfour_erasure::crc64(&all)) }).await?;
         Ok((all, summary))

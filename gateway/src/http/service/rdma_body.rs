@@ -19,10 +19,10 @@ use crate::ops::requester::Wants;
 use crate::rdma::token::{Checks, DeliverError, TokenMemory, TokenRefusal};
 use crate::transfer::{Destination, Sink, Stored};
 use crate::transport::Transports;
+use aws_lc_rs::digest::{SHA256, digest};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
 use s3s::{S3ErrorCode, S3Request, S3Result};
-use sha2::{Digest as _, Sha256};
 use std::sync::atomic::Ordering;
 use tenfour_types::ChecksumKind;
 use tenfour_types::rdma_token::Token;
@@ -244,8 +244,7 @@ fn has_no_body<T>(request: &S3Request<T>) -> S3Result<()> {
         return Err(s3(errors::refusal(S3ErrorCode::InvalidURI, "Couldn't parse the specified URI.")));
     };
     let payload = body.payload();
-    let speaks_of_nothing =
-        payload.sha256.is_none_or(|sha256| sha256 == <[u8; 32]>::from(Sha256::digest(b"")));
+    let speaks_of_nothing = payload.sha256.is_none_or(|sha256| sha256 == digest(&SHA256, b"").as_ref());
     if payload.framing != Framing::Plain || !speaks_of_nothing {
         let text = "A request with x-amz-rdma-token has no body: send Content-Length: 0 and x-amz-content-sha256: UNSIGNED-PAYLOAD.";
         return Err(s3(errors::refusal(S3ErrorCode::InvalidRequest, text)));

@@ -8,10 +8,10 @@ use super::jwt::Unverified;
 use super::{Issuer, Unread, discovery};
 use crate::events::Token;
 use crate::http::query::percent_encode;
+use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use serde::Deserialize;
-use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
 /// So much is repeated of what somebody sent: anybody can ask.
@@ -97,7 +97,7 @@ impl Attempt {
     }
 
     fn derived(&self, what: &str) -> String {
-        URL_SAFE_NO_PAD.encode(Sha256::digest(format!("{what} {}", self.0)))
+        URL_SAFE_NO_PAD.encode(digest(&SHA256, format!("{what} {}", self.0).as_bytes()))
     }
 }
 
@@ -111,7 +111,7 @@ impl Client {
     ) -> Result<String, SignInError> {
         let at = discovery(issuer).await?.authorization_endpoint;
         let at = at.ok_or_else(|| SignInError::refused("it says of no page where people sign in"))?;
-        let challenge = URL_SAFE_NO_PAD.encode(Sha256::digest(attempt.derived("verifier")));
+        let challenge = URL_SAFE_NO_PAD.encode(digest(&SHA256, attempt.derived("verifier").as_bytes()));
         let asked = form(&[
             ("response_type", "code"),
             ("scope", "openid profile email"),
