@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tenfour_metadata::{ConfigScope, Metadata, MetadataConfig, MetadataError};
+use tenfour_metadata_client::{ConfigScope, Metadata, MetadataConfig, MetadataError};
 use tenfour_types::{Level, LogLimiter, TimeScale, WireEncryption};
 use tokio::time::{Instant, sleep};
 

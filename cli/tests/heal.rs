@@ -15,7 +15,7 @@ use tenfour_cli::connect::{cluster_section_of, connect};
 use tenfour_cli::process::READY_LINE;
 use tenfour_cli::units::ByteSize;
 use tenfour_client::Pattern;
-use tenfour_metadata::api::ClusterCommand;
+use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_placement::NodeState;
 use tenfour_types::level::VERIFY_AT_READER;
 use tenfour_types::{Level, NodeId};

@@ -16,8 +16,8 @@ use tenfour_cli::units::Period;
 use tenfour_client::{Pattern, S3};
 use tenfour_gateway::ops::lifecycle::{DOCUMENT, Expiration, Lifecycle, Rule};
 use tenfour_gateway::ops::now_ms;
-use tenfour_metadata::api::cluster::BucketChange;
-use tenfour_metadata::api::{ClusterAnswer, ClusterCommand, ClusterQuery};
+use tenfour_metadata_client::api::cluster::BucketChange;
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterCommand, ClusterQuery};
 use tenfour_types::LeaseId;
 
 /// However slow the machine is.

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use tenfour_cli::connect::{cluster_section_of, connect};
 use tenfour_client::{ClientError, Pattern, S3};
-use tenfour_metadata::api::index::Usage;
+use tenfour_metadata_client::api::index::Usage;
 
 /// However slow the machine is.
 const PATIENCE: Duration = Duration::from_secs(120);

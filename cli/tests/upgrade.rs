@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_cli::connect::{cluster_section_of, connect};
 use tenfour_client::{Pattern, S3};
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::{ClusterAnswer, ClusterCommand, ClusterQuery, IndexAnswer, IndexQuery};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterCommand, ClusterQuery, IndexAnswer, IndexQuery};
 use tenfour_placement::NodeState;
 use tenfour_types::{GroupId, Level, NodeId};
 

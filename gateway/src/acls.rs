@@ -4,8 +4,8 @@ use std::sync::Arc;
 use tenfour_access::acl::Of;
 use tenfour_access::acl_request::Ownership;
 use tenfour_access::{Acl, Identity};
-use tenfour_metadata::api::Bucket;
-use tenfour_metadata::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::Bucket;
+use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::Attributes;
 
 /// The document with the grants of a bucket, as [`Acl::to_text`] has them.
@@ -75,7 +75,7 @@ pub fn settle(attributes: &mut Attributes, bucket: &Bucket, settings: &BucketSet
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata::api::BucketState;
+    use tenfour_metadata_client::api::BucketState;
     use tenfour_types::{BucketId, BucketName};
 
     fn bucket() -> Bucket {

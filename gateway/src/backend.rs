@@ -12,10 +12,10 @@ use crate::transfer::{
 };
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata::MetadataError;
-use tenfour_metadata::api::cluster::ClusterDone;
-use tenfour_metadata::api::index::{IndexDone, VersionPage, VersionsRequest};
-use tenfour_metadata::api::{
+use tenfour_metadata_client::MetadataError;
+use tenfour_metadata_client::api::cluster::ClusterDone;
+use tenfour_metadata_client::api::index::{IndexDone, VersionPage, VersionsRequest};
+use tenfour_metadata_client::api::{
     ClusterCommand, Config, IndexAnswer, IndexCommand, IndexQuery, IndexRefusal, ListPage, ListRequest,
 };
 use tenfour_types::{CommandId, ConfigVersion, Level, MetaGroupId, ObjectKey, VersionRef};

@@ -20,13 +20,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tenfour_erasure::geometry::StripeGeometry;
-use tenfour_metadata::api::backup::FinishedBackup;
-use tenfour_metadata::api::cluster::ClusterDone;
-use tenfour_metadata::api::{
+use tenfour_metadata_client::api::backup::FinishedBackup;
+use tenfour_metadata_client::api::cluster::ClusterDone;
+use tenfour_metadata_client::api::{
     BackupInfo, Backups, ClusterAnswer, ClusterCommand, ClusterQuery, ClusterRefusal,
 };
-use tenfour_metadata::backup::{Backup, Catalogue, PIECE_BYTES_MAX, Part, SealError, Sealer, piece};
-use tenfour_metadata::{Export, MetadataError, Reached};
+use tenfour_metadata_client::backup::{Backup, Catalogue, PIECE_BYTES_MAX, Part, SealError, Sealer, piece};
+use tenfour_metadata_client::{Export, MetadataError, Reached};
 use tenfour_types::{MetaGroupId, StripeId, TargetId, Wire};
 use thiserror::Error;
 use tokio::time::{Instant, sleep_until};

@@ -10,11 +10,11 @@ use crate::trace;
 use crate::transfer::{AccessError, Authorise, OpenBucket};
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata::api::index::{IndexAnswerAt, IndexDone};
-use tenfour_metadata::api::{
+use tenfour_metadata_client::api::index::{IndexAnswerAt, IndexDone};
+use tenfour_metadata_client::api::{
     Config, Envelope, IndexAnswer, IndexCommand, IndexQuery, IndexRefusal, IndexReply,
 };
-use tenfour_metadata::{CommandTicket, MetadataError, ReadTicket, StripeTicket};
+use tenfour_metadata_client::{CommandTicket, MetadataError, ReadTicket, StripeTicket};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{BucketId, CommandId, ConfigVersion, MetaGroupId, ObjectKey, Scaled as _, UploadId};
 use thiserror::Error;

@@ -2,9 +2,9 @@
 
 use crate::gateway::Gateway;
 use std::time::Duration;
-use tenfour_metadata::MetadataError;
-use tenfour_metadata::api::cluster::ClusterStatus;
-use tenfour_metadata::api::{ClusterAnswer, ClusterQuery};
+use tenfour_metadata_client::MetadataError;
+use tenfour_metadata_client::api::cluster::ClusterStatus;
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery};
 use tenfour_types::{LeaseId, MetaGroupId, Scaled};
 
 /// A gateway shows every ten seconds that it lives.

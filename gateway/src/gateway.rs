@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tenfour_erasure::Codec;
-use tenfour_metadata::{Lease, Metadata, MetadataConfig, MetadataError};
+use tenfour_metadata_client::{Lease, Metadata, MetadataConfig, MetadataError};
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{
     Advertised, ChoiceError, ClusterKey, Domain, DomainConfig, Fabric, Pool, Provider, Tunables,

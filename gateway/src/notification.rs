@@ -6,8 +6,8 @@ use crate::percent::percent_decode;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::sync::Arc;
-use tenfour_metadata::api::cluster::BucketSettings;
-use tenfour_metadata::api::index::EventKind;
+use tenfour_metadata_client::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::index::EventKind;
 use tenfour_types::ObjectKey;
 use thiserror::Error;
 

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_encryption::{DataKey, stored_bytes};
-use tenfour_metadata::StripeTicket;
+use tenfour_metadata_client::StripeTicket;
 use tenfour_rdma::Buffer;
 use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{Extent, MetaGroupId, StripeId, StripeRow};

@@ -9,10 +9,10 @@ use crate::gateway::Gateway;
 use crate::transfer::{AccessError, Authorise, Destination, OpenBucket, WriteError};
 use crate::usage::{Scope, Seen};
 use std::time::Duration;
-use tenfour_metadata::api::cluster::Quota;
-use tenfour_metadata::api::index::Usage;
-use tenfour_metadata::api::{Config, IndexAnswer, IndexQuery};
-use tenfour_metadata::{MetadataError, Room};
+use tenfour_metadata_client::api::cluster::Quota;
+use tenfour_metadata_client::api::index::Usage;
+use tenfour_metadata_client::api::{Config, IndexAnswer, IndexQuery};
+use tenfour_metadata_client::{MetadataError, Room};
 use tenfour_types::{
     BucketId, BucketName, MetaGroupId, ObjectKey, Scaled as _, UploadId, VersionRef, Versioning,
 };
@@ -257,8 +257,8 @@ fn exceeded(bucket: &OpenBucket, scope: &Scope, quota: Quota, used: Usage, more:
 mod tests {
     use super::*;
     use std::sync::Arc;
-    use tenfour_metadata::api::cluster::{BucketSettings, Identities};
-    use tenfour_metadata::api::{Bucket, BucketState};
+    use tenfour_metadata_client::api::cluster::{BucketSettings, Identities};
+    use tenfour_metadata_client::api::{Bucket, BucketState};
 
     #[test]
     fn a_bucket_is_limited_by_its_own_quota_or_its_owner_s_and_by_no_other() {

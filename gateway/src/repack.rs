@@ -18,10 +18,10 @@ use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tenfour_erasure::crc64;
-use tenfour_metadata::MetadataError;
-use tenfour_metadata::api::cluster::ClusterStatus;
-use tenfour_metadata::api::index::{RepackPage, Repackable};
-use tenfour_metadata::api::{
+use tenfour_metadata_client::MetadataError;
+use tenfour_metadata_client::api::cluster::ClusterStatus;
+use tenfour_metadata_client::api::index::{RepackPage, Repackable};
+use tenfour_metadata_client::api::{
     Bucket, ClusterAnswer, ClusterQuery, Config, IndexAnswer, IndexCommand, IndexQuery,
 };
 use tenfour_types::level::REPACKING;

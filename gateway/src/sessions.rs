@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tenfour_access::Session;
 use tenfour_access::session::SessionOf;
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
 use thiserror::Error;
 use zeroize::Zeroizing;
 
@@ -203,8 +203,8 @@ fn hchacha20(key: &[u8; 32], nonce: &[u8; 16]) -> Zeroizing<[u8; 32]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata::api::User;
-    use tenfour_metadata::api::cluster::Identities;
+    use tenfour_metadata_client::api::User;
+    use tenfour_metadata_client::api::cluster::Identities;
     use tenfour_types::ConfigVersion;
 
     fn config(version: u64, secret: u8) -> Config {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_erasure::Codec;
-use tenfour_metadata::{Lease, Metadata};
+use tenfour_metadata_client::{Lease, Metadata};
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{ClusterId, Epoch, LeaseId, Scaled};

@@ -8,9 +8,9 @@ use std::future::Future;
 use std::ops::Deref;
 use std::sync::Arc;
 use tenfour_encryption::DataKey;
-use tenfour_metadata::api::cluster::BucketSettings;
-use tenfour_metadata::api::index::{EventKind, NewVersion, Notice};
-use tenfour_metadata::api::{Bucket, Config, Precondition};
+use tenfour_metadata_client::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::index::{EventKind, NewVersion, Notice};
+use tenfour_metadata_client::api::{Bucket, Config, Precondition};
 use tenfour_types::{
     Attributes, BucketName, Checksum, CommandId, ETag, Headers, Manifest, ObjectKey, Retention, UploadId,
     VersionId, Versioning,

@@ -3,7 +3,7 @@
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tenfour_metadata::api::index::Usage;
+use tenfour_metadata_client::api::index::Usage;
 use tenfour_types::BucketId;
 use tokio::time::Instant;
 

@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata::api::cluster::ClusterDone;
-use tenfour_metadata::api::{ClusterCommand, Envelope, IndexCommand, IndexQuery, Precondition};
-use tenfour_metadata::{Lease, Metadata, MetadataConfig, MetadataServer, MetadataServerConfig};
+use tenfour_metadata::{MetadataServer, MetadataServerConfig};
+use tenfour_metadata_client::api::cluster::ClusterDone;
+use tenfour_metadata_client::api::{ClusterCommand, Envelope, IndexCommand, IndexQuery, Precondition};
+use tenfour_metadata_client::{Lease, Metadata, MetadataConfig};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{
     Body, BucketId, BucketName, ClusterId, CommandId, Digest, ETag, Epoch, Extent, GroupId, Headers,
@@ -28,7 +29,7 @@ async fn run() {
         .expect("a folder");
     let (cluster, key) = (ClusterId([1; 16]), ClusterKey::from_bytes([2; 32]));
     let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
-    let root = tenfour_metadata::api::User {
+    let root = tenfour_metadata_client::api::User {
         access_key: "bench".to_owned(),
         secret_key: "bench".to_owned(),
         display_name: "bench".to_owned(),

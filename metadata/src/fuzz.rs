@@ -6,27 +6,25 @@
 
 pub use crate::state::fuzz::{cluster_commands, index_commands, rows};
 
-use crate::api::{
-    ClusterAnswer, ClusterQuery, ClusterReply, Envelope, IndexQuery, IndexReply,
-    cluster::Heartbeat,
-    index::{IndexAnswerAt, IndexCommand},
-};
-use crate::backup::{Backup, Chains};
-use crate::client::ReplicaStatus;
-use crate::net::frame::take_frame;
-use crate::net::{Frame, Hello, Role};
 use crate::raft::SnapshotBegin;
-use crate::raft_types::{
-    Batch, BatchBuilder, ClusterEnvelope, Entry, Replica, StoredMembership, TypeConfig, Vote,
-};
+use crate::raft_types::{Batch, BatchBuilder, Entry, Replica, StoredMembership, TypeConfig, Vote};
 use crate::store::mark;
 use crate::table::change_log::read_notes;
-use crate::table::journal::intact_bytes;
 use crate::table::{MemoryStore, Scan, Space, Store, Table, read_increment, write_snapshot};
 use bytes::BytesMut;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use serde::{Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
+use tenfour_metadata_client::api::{
+    ClusterAnswer, ClusterEnvelope, ClusterQuery, ClusterReply, Envelope, IndexQuery, IndexReply,
+    cluster::Heartbeat,
+    index::{IndexAnswerAt, IndexCommand},
+};
+use tenfour_metadata_client::backup::{Backup, Chains};
+use tenfour_metadata_client::client::ReplicaStatus;
+use tenfour_metadata_client::integrity::journal::intact_bytes;
+use tenfour_metadata_client::net::frame::take_frame;
+use tenfour_metadata_client::net::{Frame, Hello, Role};
 use tenfour_types::limits::MESSAGE_BYTES_MAX;
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{ClusterId, ConfigVersion, Epoch, Wire};
@@ -271,22 +269,22 @@ pub(crate) mod replay;
 mod tests {
     use super::replay::replay;
     use super::*;
-    use crate::api::cluster::{
+    use crate::table::{Changes, FjallStore, MemoryTable, TableMut, write_increment};
+    use openraft::{EntryPayload, LeaderId, Membership};
+    use std::sync::Arc;
+    use tenfour_metadata_client::api::cluster::{
         BucketChange, BucketSettings, CollectProgress, DefaultRetention, DiskOut, Founding, ObjectLock,
         RepairProgress, ScrubProgress,
     };
-    use crate::api::index::{
+    use tenfour_metadata_client::api::index::{
         Backlog, Conditions, Event, EventKind, EventPage, IndexAnswer, IndexDone, IndexRefusal, ListPage,
         NewVersion, Notice, ObjectView, Precondition, VersionEntry, VersionListEntry, VersionPage,
         VersionsRequest,
     };
-    use crate::api::{ClusterCommand, Config};
-    use crate::backup::{Catalogue, Part};
-    use crate::client::GroupStatus;
-    use crate::net::Kind;
-    use crate::table::{Changes, FjallStore, MemoryTable, TableMut, write_increment};
-    use openraft::{EntryPayload, LeaderId, Membership};
-    use std::sync::Arc;
+    use tenfour_metadata_client::api::{ClusterCommand, Config};
+    use tenfour_metadata_client::backup::{Catalogue, Part};
+    use tenfour_metadata_client::client::GroupStatus;
+    use tenfour_metadata_client::net::Kind;
     use tenfour_types::figures::DiskFigures;
     use tenfour_types::{
         Attributes, Body, BucketId, CommandId, ETag, Headers, LeaseId, Manifest, MetaGroupId, NodeId,
@@ -487,7 +485,7 @@ mod tests {
         let page = IndexAnswer::List(ListPage { entries: Vec::new(), more: true });
         let answer =
             IndexAnswerAt { config: ConfigVersion(3), applied: 300, answer: page, grouped: ConfigVersion(2) };
-        let register = crate::api::ClusterCommand::RegisterNode {
+        let register = tenfour_metadata_client::api::ClusterCommand::RegisterNode {
             node: NodeId(3),
             endpoints: vec!["tcp:127.0.0.1:7001".into()],
             rack: "r1".into(),
@@ -537,7 +535,10 @@ mod tests {
             ("cluster-answer-newest", of(5, &ClusterAnswer::ConfigIsNewest)),
             ("reply", of(6, &reply)),
             ("refusal", of(6, &refused)),
-            ("cluster-reply", of(7, &ClusterReply::Ok(crate::api::cluster::ClusterDone::Epoch(Epoch(9))))),
+            (
+                "cluster-reply",
+                of(7, &ClusterReply::Ok(tenfour_metadata_client::api::cluster::ClusterDone::Epoch(Epoch(9)))),
+            ),
             ("heartbeat", of(8, &heartbeat)),
             ("watch", of(9, &(Epoch(8), ConfigVersion(3)))),
             ("not-leader", of(10, &Some((2u64, "127.0.0.1:7102")))),

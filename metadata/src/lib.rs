@@ -1,12 +1,10 @@
-//! The metadata service: Raft groups (openraft), their pure state machine and its stores, leases, fences, and the handle others use.
+//! The metadata service: Raft groups (openraft), their deterministic state machine and its stores, leases, fences and restore.
+//!
+//! Start at [`server`], which runs a replica. `raft` drives one group, `state` applies its commands, `table` and `store` hold its tables and
+//! log. The commands, the wire format and the client are in [`tenfour_metadata_client`].
 
-pub mod api;
-pub mod backup;
-pub mod client;
-pub mod folder;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
-mod net;
 mod raft;
 mod raft_types;
 pub mod restore;
@@ -15,14 +13,7 @@ mod state;
 mod store;
 mod table;
 
-pub use client::{
-    CommandTicket, ConfigScope, Export, FlushWait, GroupStatus, JoinError, Lease, Metadata, MetadataConfig,
-    MetadataError, MetadataStatus, Reached, ReadTicket, ReplicaStatus, Replicas, Room, StripeTicket, Welcome,
-    ask_to_join,
-};
-pub use net::{JoinToken, TokenError};
-pub use raft::RaftTiming;
+pub use raft::{RaftTiming, index_groups};
 pub use server::{
     HandOut, Joiner, LOG_ARCHIVE_BYTES_DEFAULT, MetadataServer, MetadataServerConfig, StartError,
 };
-pub use table::integrity;

@@ -16,13 +16,11 @@ mod survivor;
 #[cfg(test)]
 mod tests;
 
-pub use compare::{Comparison, HeldShard, Notable};
+pub use compare::{Comparison, Notable};
 pub use fill::OpenPart;
 pub use survivor::{Survivor, answering};
 
-use crate::backup::Chain;
 use crate::raft_types::Replica;
-pub use crate::state::InUse;
 use crate::store::{Database, Identity, IdentityError, StoreError};
 use crate::table::TableError;
 use draft::Draft;
@@ -31,6 +29,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use tenfour_metadata_client::backup::{Chain, HeldShard, InUse};
 use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 use thiserror::Error;
 
@@ -210,7 +209,7 @@ pub fn restore(
     for (ReplicaPlace { folder, .. }, draft) in places.values().zip(&drafts) {
         remove(draft)?;
         let parent = draft.parent().unwrap_or(folder);
-        crate::folder::create(parent).map_err(|error| at(parent, error))?;
+        tenfour_metadata_client::folder::create(parent).map_err(|error| at(parent, error))?;
     }
     let built = places.iter().map(|(id, place)| (id, &place.address));
     let members: BTreeMap<u64, Replica> = others

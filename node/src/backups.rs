@@ -9,9 +9,9 @@ use crate::store::{Page, RecordMemory, ShardKey, Target};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata::api::{BackupSeries, ClusterAnswer, ClusterQuery};
-use tenfour_metadata::backup::piece;
-use tenfour_metadata::{Metadata, MetadataError};
+use tenfour_metadata_client::api::{BackupSeries, ClusterAnswer, ClusterQuery};
+use tenfour_metadata_client::backup::piece;
+use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::limits::DIGEST_BYTES;
 use tenfour_types::{Digest, Scaled, ShardIndex, TargetId};
 use tokio::sync::watch;
@@ -126,7 +126,7 @@ mod tests {
     use crate::store::{MetadataIncarnation, TargetSettings, Verified};
     use std::collections::BTreeMap;
     use tenfour_erasure::{block_sums, crc64};
-    use tenfour_metadata::api::{BackupInfo, Backups};
+    use tenfour_metadata_client::api::{BackupInfo, Backups};
     use tenfour_types::record::{ShardHeader, header_bytes, record_bytes, shard_digest};
     use tenfour_types::{ClusterId, Epoch, NodeId};
 

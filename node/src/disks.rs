@@ -17,7 +17,7 @@ use std::io;
 use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata::api::cluster::DiskOut;
+use tenfour_metadata_client::api::cluster::DiskOut;
 use tenfour_rdma::Buffer;
 use tenfour_types::{Scaled, TargetId};
 use tokio::sync::oneshot;

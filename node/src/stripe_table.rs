@@ -1,8 +1,8 @@
 //! The stripe table, page by page, over all index groups: the rows that concern this node.
 
-use tenfour_metadata::api::index::{Found, StripeSelector};
-use tenfour_metadata::api::{IndexAnswer, IndexQuery};
-use tenfour_metadata::{Metadata, MetadataError};
+use tenfour_metadata_client::api::index::{Found, StripeSelector};
+use tenfour_metadata_client::api::{IndexAnswer, IndexQuery};
+use tenfour_metadata_client::{Metadata, MetadataConfig, MetadataError};
 use tenfour_types::{Level, MetaGroupId, StripeId, StripeRow};
 
 /// Rows of one page.
@@ -135,9 +135,9 @@ impl Rows {
 mod tests {
     use super::*;
     use std::time::{Duration, Instant};
-    use tenfour_metadata::api::cluster::ClusterDone;
-    use tenfour_metadata::api::{ClusterCommand, Envelope, IndexCommand, Precondition, User};
-    use tenfour_metadata::{MetadataConfig, MetadataServer, MetadataServerConfig};
+    use tenfour_metadata::{MetadataServer, MetadataServerConfig};
+    use tenfour_metadata_client::api::cluster::ClusterDone;
+    use tenfour_metadata_client::api::{ClusterCommand, Envelope, IndexCommand, Precondition, User};
     use tenfour_rdma::ClusterKey;
     use tenfour_types::{
         Body, BucketName, ClusterId, Digest, ETag, Epoch, Extent, GroupId, Headers, Manifest, ObjectKey,

@@ -6,7 +6,7 @@ use crate::store::Target;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
-use tenfour_metadata::Metadata;
+use tenfour_metadata_client::Metadata;
 use tenfour_rdma::Buffer;
 use tenfour_types::Scaled;
 use tenfour_types::level::STORED_TOPOLOGY;

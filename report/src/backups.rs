@@ -2,8 +2,8 @@
 
 use crate::units::{ByteSize, age};
 use serde_json::{Value, json};
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::{Backups, ClusterAnswer, ClusterQuery};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::{Backups, ClusterAnswer, ClusterQuery};
 
 /// The backups that the cluster has. None are known while it is being upgraded from a version without them.
 pub async fn of(metadata: &Metadata) -> Backups {

@@ -1,7 +1,7 @@
 //! Disks that are out of service: which, where, and why.
 
 use std::time::Duration;
-use tenfour_metadata::api::cluster::{ClusterStatus, DiskOut};
+use tenfour_metadata_client::api::cluster::{ClusterStatus, DiskOut};
 use tenfour_placement::{NodeState, TargetState};
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{NodeId, Scaled, TargetId};

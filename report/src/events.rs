@@ -3,9 +3,9 @@
 use futures::future::join_all;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::index::Backlog;
-use tenfour_metadata::api::{IndexAnswer, IndexQuery};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::index::Backlog;
+use tenfour_metadata_client::api::{IndexAnswer, IndexQuery};
 
 /// What waits for each target, in all groups that answer. Empty below the level that knows events.
 pub async fn backlogs(metadata: &Metadata) -> BTreeMap<String, Backlog> {

@@ -1,7 +1,7 @@
 //! What garbage collection has done.
 
 use serde_json::json;
-use tenfour_metadata::api::cluster::{ClusterStatus, CollectProgress};
+use tenfour_metadata_client::api::cluster::{ClusterStatus, CollectProgress};
 
 /// All nodes together.
 fn of(status: &ClusterStatus) -> CollectProgress {

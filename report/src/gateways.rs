@@ -3,7 +3,7 @@
 use crate::units::passed;
 use serde_json::{Value, json};
 use std::time::Duration;
-use tenfour_metadata::api::cluster::ClusterStatus;
+use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_types::{LeaseId, Scaled};
 
 /// A gateway shows every ten seconds that it lives.

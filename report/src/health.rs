@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tenfour_metadata::api::cluster::ClusterStatus;
+use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_placement::{ClusterMap, NodeState, PlacementGroup, TargetState, nodes_to_lose, rebalance};
 use tenfour_types::{NodeId, TargetId};
 

@@ -1,6 +1,6 @@
 //! The level of what the cluster says and stores, and whether it is being upgraded.
 
-use tenfour_metadata::api::LevelStatus;
+use tenfour_metadata_client::api::LevelStatus;
 
 /// In a few words.
 pub fn in_words(status: &LevelStatus) -> String {

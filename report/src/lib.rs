@@ -25,9 +25,9 @@ pub mod units;
 pub mod usage;
 pub mod verdict;
 
-use tenfour_metadata::api::cluster::ClusterStatus;
-use tenfour_metadata::api::{ClusterAnswer, ClusterQuery};
-use tenfour_metadata::{Metadata, MetadataError};
+use tenfour_metadata_client::api::cluster::ClusterStatus;
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery};
+use tenfour_metadata_client::{Metadata, MetadataError};
 use thiserror::Error;
 
 /// Why something is not known.

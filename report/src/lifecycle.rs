@@ -3,9 +3,9 @@
 use futures::future::join_all;
 use serde_json::{Value, json};
 use std::time::Duration;
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::index::LifecycleRound;
-use tenfour_metadata::api::{IndexAnswer, IndexQuery};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::index::LifecycleRound;
+use tenfour_metadata_client::api::{IndexAnswer, IndexQuery};
 use tokio::time::timeout;
 
 /// A group without a leader does not answer: the rest is told all the same.

@@ -2,8 +2,8 @@
 
 use crate::ReportError;
 use serde_json::{Value, json};
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::cluster::{GroupMove, Locations};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::cluster::{GroupMove, Locations};
 
 /// Where the groups are; `None`: every replica has all.
 pub async fn of(metadata: &Metadata) -> Result<Option<Locations>, ReportError> {

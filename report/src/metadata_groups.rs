@@ -1,7 +1,7 @@
 //! The groups of the metadata service: who leads each, and how many of its replicas are there.
 
 use serde_json::{Value, json};
-use tenfour_metadata::{GroupStatus, MetadataStatus};
+use tenfour_metadata_client::{GroupStatus, MetadataStatus};
 use tenfour_types::MetaGroupId;
 
 /// One group, as its leader sees it, or as somebody does when it has none.
@@ -76,7 +76,7 @@ pub fn groups(status: &MetadataStatus) -> impl Iterator<Item = MetadataGroup> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata::ReplicaStatus;
+    use tenfour_metadata_client::ReplicaStatus;
 
     #[test]
     fn a_replica_that_was_replaced_as_leader_is_not_shown_as_one() {

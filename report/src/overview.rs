@@ -11,9 +11,9 @@ use crate::verdict::Verdict;
 use crate::{ReportError, backups, events, garbage, gateways, locations, repair, scrub, space, splitting};
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::cluster::{Locations, Splits};
-use tenfour_metadata::api::{Backups, LevelStatus};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::cluster::{Locations, Splits};
+use tenfour_metadata_client::api::{Backups, LevelStatus};
 use tenfour_placement::{Node, Target, TargetState};
 use tenfour_types::{NodeId, TargetId};
 

@@ -5,9 +5,9 @@ use crate::stripes::stored_bytes;
 use crate::units::{ByteSize, remaining};
 use serde_json::json;
 use std::collections::BTreeSet;
-use tenfour_metadata::api::cluster::Rebalancing;
-use tenfour_metadata::api::{ClusterAnswer, ClusterQuery};
-use tenfour_metadata::{Metadata, MetadataError};
+use tenfour_metadata_client::api::cluster::Rebalancing;
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery};
+use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_placement::{ClusterMap, TargetState, next_moves};
 use tenfour_types::NodeId;
 use tenfour_types::limits::TOTAL_SHARDS;
@@ -112,7 +112,7 @@ pub fn waiting_in_words(map: &ClusterMap) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata::api::cluster::Pace;
+    use tenfour_metadata_client::api::cluster::Pace;
 
     #[test]
     fn the_time_left_is_told_when_it_is_known() {

@@ -1,7 +1,7 @@
 //! How far repair is.
 
 use serde_json::{Value, json};
-use tenfour_metadata::api::cluster::{ClusterStatus, RepairProgress};
+use tenfour_metadata_client::api::cluster::{ClusterStatus, RepairProgress};
 
 /// All nodes' repair together.
 pub fn sum(status: &ClusterStatus) -> RepairProgress {

@@ -1,7 +1,7 @@
 //! How far scrubbing is, and what it found.
 
 use serde_json::{Value, json};
-use tenfour_metadata::api::cluster::{ClusterStatus, ScrubProgress};
+use tenfour_metadata_client::api::cluster::{ClusterStatus, ScrubProgress};
 
 /// All nodes' scrubbing together.
 pub fn sum(status: &ClusterStatus) -> ScrubProgress {

@@ -5,7 +5,7 @@
 
 use crate::units::ByteSize;
 use serde_json::{Value, json};
-use tenfour_metadata::api::cluster::ClusterStatus;
+use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_placement::{ClusterMap, NodeState, TargetState, room_on_disks};
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::shard_service::TargetStatus;

@@ -3,10 +3,10 @@
 use crate::ReportError;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use tenfour_metadata::api::cluster::{Split, SplitPhase, Splits};
-use tenfour_metadata::api::index::USAGE_MAX;
-use tenfour_metadata::api::{ClusterAnswer, ClusterQuery, IndexAnswer, IndexQuery};
-use tenfour_metadata::{Metadata, MetadataError};
+use tenfour_metadata_client::api::cluster::{Split, SplitPhase, Splits};
+use tenfour_metadata_client::api::index::USAGE_MAX;
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery, IndexAnswer, IndexQuery};
+use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{BucketId, MetaGroupId};
 
 /// Which group is split, and when one is: none until the whole cluster has the level that can.

@@ -2,9 +2,9 @@
 
 use crate::ReportError;
 use std::time::Duration;
-use tenfour_metadata::api::index::STRIPES_MAX;
-use tenfour_metadata::api::{IndexAnswer, IndexQuery};
-use tenfour_metadata::{Metadata, MetadataError};
+use tenfour_metadata_client::api::index::STRIPES_MAX;
+use tenfour_metadata_client::api::{IndexAnswer, IndexQuery};
+use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::record::record_bytes;

@@ -3,10 +3,10 @@
 use crate::ReportError;
 use std::ops::Bound;
 use std::sync::Arc;
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::cluster::Quota;
-use tenfour_metadata::api::index::Usage;
-use tenfour_metadata::api::{Bucket, Config};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::cluster::Quota;
+use tenfour_metadata_client::api::index::Usage;
+use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_types::{BucketId, BucketName};
 
 /// A bucket, what it holds, and what it may.

@@ -263,9 +263,9 @@ mod tests {
     use crate::stripes::StripeRedundancy;
     use std::collections::BTreeSet;
     use std::sync::Arc;
-    use tenfour_metadata::api::cluster::{ClusterStatus, CollectProgress, DiskOut, RepairProgress};
-    use tenfour_metadata::api::index::Backlog;
-    use tenfour_metadata::{GroupStatus, MetadataStatus, ReplicaStatus};
+    use tenfour_metadata_client::api::cluster::{ClusterStatus, CollectProgress, DiskOut, RepairProgress};
+    use tenfour_metadata_client::api::index::Backlog;
+    use tenfour_metadata_client::{GroupStatus, MetadataStatus, ReplicaStatus};
     use tenfour_placement::{Node, Target, TargetState, plan};
     use tenfour_types::figures::DiskFigures;
     use tenfour_types::shard_service::TargetStatus;

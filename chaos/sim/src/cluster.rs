@@ -14,8 +14,8 @@ use tenfour_cli::config::{self, AnyFile, ClusterSection, Credentials, write_priv
 use tenfour_cli::connect::connect_within;
 use tenfour_cli::files::write_private_text;
 use tenfour_cli::process::{self, ProcessArguments};
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::{ClusterCommand, ClusterRefusal};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal};
 use tenfour_types::TimeScale;
 use tokio::time::{Instant, sleep};
 

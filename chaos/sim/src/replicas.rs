@@ -8,8 +8,8 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::ClusterCommand;
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_types::bugs::RAFT_PANIC_FILE;
 use tokio::time::{Instant, sleep};
 

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tenfour_cli::report::model::{Budget, Health};
 use tenfour_cli::report::verdict::{State, Verdict};
-use tenfour_metadata::Metadata;
+use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 use tenfour_types::{NodeId, ShardIndex, StripeRow, TargetId};

@@ -7,7 +7,7 @@ use crate::checks::Violation;
 use crate::load::workload::Journal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tenfour_metadata::{Metadata, MetadataStatus};
+use tenfour_metadata_client::{Metadata, MetadataStatus};
 use tenfour_types::{HostPort, MetaGroupId};
 use tokio::time::{Instant, sleep};
 
@@ -116,7 +116,7 @@ fn judge(digests: &[(HostPort, u64, [u8; 16])], replicas: usize) -> Option<Resul
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata::{GroupStatus, ReplicaStatus};
+    use tenfour_metadata_client::{GroupStatus, ReplicaStatus};
 
     fn status(views: &[(u64, u64, u64)]) -> MetadataStatus {
         let replica = |&(replica, term, leader): &(u64, u64, u64)| {

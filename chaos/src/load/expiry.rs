@@ -7,8 +7,8 @@ use anyhow::Result;
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime};
 use tenfour_client::S3;
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::ClusterCommand;
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::ClusterCommand;
 use tokio::time::{sleep, timeout};
 
 /// How long a day of lifecycle rules is in the clusters under test.

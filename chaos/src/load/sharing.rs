@@ -13,8 +13,8 @@ use rand::{RngExt, SeedableRng};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use tenfour_client::{ClientError, S3};
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::{ClusterCommand, User};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::{ClusterCommand, User};
 use tokio::time::{Instant, sleep, timeout};
 
 /// For how long a policy stays as it is, ms.

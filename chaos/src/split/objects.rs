@@ -7,8 +7,8 @@ use anyhow::{Context, Result, bail, ensure};
 use std::time::SystemTime;
 use tenfour_cli::connect::{cluster_section_of, connect};
 use tenfour_client::S3;
-use tenfour_metadata::api::{ClusterCommand, Envelope, IndexCommand, Precondition, Watermark};
 use tenfour_metadata::server::bench::INDEX_GROUP;
+use tenfour_metadata_client::api::{ClusterCommand, Envelope, IndexCommand, Precondition, Watermark};
 use tenfour_types::{
     Body, BucketId, CommandId, ConfigVersion, ETag, Headers, LeaseId, Manifest, MetaGroupId, ObjectKey,
     key_slot,

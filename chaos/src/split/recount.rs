@@ -7,8 +7,8 @@ use anyhow::{Context, Result, bail};
 use std::collections::BTreeMap;
 use tenfour_client::S3;
 use tenfour_client::native::parse_etag;
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::{IndexAnswer, IndexQuery, ListEntry, ListRequest};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::{IndexAnswer, IndexQuery, ListEntry, ListRequest};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{MetaGroupId, key_slot};
 

@@ -25,7 +25,7 @@ use serde_json::json;
 use std::path::PathBuf;
 use std::time::Duration;
 use tenfour_client::{Pattern, S3};
-use tenfour_metadata::api::cluster::RepairProgress;
+use tenfour_metadata_client::api::cluster::RepairProgress;
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 

@@ -143,8 +143,8 @@ mod tests {
     use crate::report::stripes::StripeRedundancy;
     use std::collections::BTreeSet;
     use std::sync::Arc;
-    use tenfour_metadata::api::cluster::{ClusterStatus, RepairProgress};
-    use tenfour_metadata::{GroupStatus, MetadataStatus, ReplicaStatus};
+    use tenfour_metadata_client::api::cluster::{ClusterStatus, RepairProgress};
+    use tenfour_metadata_client::{GroupStatus, MetadataStatus, ReplicaStatus};
     use tenfour_placement::{ClusterMap, Node, Target, TargetState, plan};
     use tenfour_types::shard_service::TargetStatus;
     use tenfour_types::{LeaseId, MetaGroupId, TargetId};

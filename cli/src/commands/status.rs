@@ -21,8 +21,8 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use tenfour_gateway::keys::keyring::Keyring;
 use tenfour_gateway::ops::dates::iso_date;
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::Config;
 use tenfour_placement::{Node, NodeState};
 use tenfour_types::{NodeId, TargetId};
 

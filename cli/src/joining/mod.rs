@@ -10,9 +10,9 @@ pub use hand_out::{HandedOut, Request, hand_out};
 
 use anyhow::{Result, bail};
 use std::collections::BTreeMap;
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::cluster::IdentityChange;
-use tenfour_metadata::api::{ClusterCommand, ClusterRefusal, Config};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::cluster::IdentityChange;
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal, Config};
 
 /// What the names of places begin with; the host's id follows.
 const HOST: &str = "host/";

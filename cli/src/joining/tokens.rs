@@ -5,7 +5,7 @@ use crate::units::age;
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
 
 /// What the names of tokens begin with; the id follows.
 const TOKEN: &str = "join-token/";
@@ -54,7 +54,7 @@ pub fn check(config: &Config, id: u64, roles: &[String], now_ms: u64) -> Result<
 mod tests {
     use super::*;
     use std::sync::Arc;
-    use tenfour_metadata::api::cluster::Identities;
+    use tenfour_metadata_client::api::cluster::Identities;
 
     #[test]
     fn a_token_counts_until_it_expires_and_for_its_roles() {

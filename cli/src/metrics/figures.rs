@@ -6,7 +6,7 @@ use prometheus_client::metrics::MetricType;
 use std::collections::BTreeMap;
 use std::fmt;
 use tenfour_gateway::counters::{BucketFigures, RequestFigures};
-use tenfour_metadata::api::cluster::ClusterStatus;
+use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_types::figures::{BOUNDS_MICROS, DiskFigures, ReplicaFigures, Times};
 
 /// Times that were counted elsewhere.

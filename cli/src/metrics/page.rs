@@ -14,10 +14,10 @@ use prometheus_client::registry::Registry;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::time::{SystemTime, UNIX_EPOCH};
-use tenfour_metadata::FlushWait;
-use tenfour_metadata::api::Backups;
-use tenfour_metadata::api::cluster::ClusterStatus;
-use tenfour_metadata::api::index::Backlog;
+use tenfour_metadata_client::FlushWait;
+use tenfour_metadata_client::api::Backups;
+use tenfour_metadata_client::api::cluster::ClusterStatus;
+use tenfour_metadata_client::api::index::Backlog;
 use tenfour_placement::{ClusterMap, NodeState};
 
 pub(super) type Labels = Vec<(&'static str, String)>;

@@ -4,7 +4,7 @@ use super::readiness::Readiness;
 use std::convert::Infallible;
 use std::time::Duration;
 use tenfour_metadata::restore::answering;
-use tenfour_metadata::{GroupStatus, MetadataConfig, MetadataStatus};
+use tenfour_metadata_client::{GroupStatus, MetadataConfig, MetadataStatus};
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 use tokio::time::sleep;
 
@@ -58,7 +58,7 @@ fn check(status: &MetadataStatus, previous: &MetadataStatus, own: &HostPort) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata::ReplicaStatus;
+    use tenfour_metadata_client::ReplicaStatus;
 
     fn address(id: u64) -> HostPort {
         ([127, 0, 0, 1], id as u16).into()

@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 use std::fmt;
-use tenfour_metadata::api::{ClusterAnswer, ClusterQuery};
-use tenfour_metadata::{Metadata, MetadataError};
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery};
+use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::NodeId;
 
 /// The node was removed: there is nothing wrong, and nothing to start again.

@@ -28,7 +28,7 @@ use tenfour_gateway::rdma::token::TokenConfig;
 use tenfour_gateway::rdma::{DOOR_BYTES_MIN, RdmaConfig};
 use tenfour_gateway::trace::Tracer;
 use tenfour_gateway::{EtagKind, Gateway, GatewayConfig};
-use tenfour_metadata::ConfigScope;
+use tenfour_metadata_client::ConfigScope;
 use tenfour_rdma::{Endpoint, Fabric, Provider};
 use tenfour_types::{HostPort, Scaled};
 use tokio::sync::watch;

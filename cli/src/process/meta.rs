@@ -13,11 +13,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
-use tenfour_metadata::api::User;
-use tenfour_metadata::api::cluster::INDEX_GROUPS_MAX;
-use tenfour_metadata::folder::{create_private, index_groups};
 use tenfour_metadata::restore::is_vacant;
-use tenfour_metadata::{MetadataConfig, MetadataServer, MetadataServerConfig};
+use tenfour_metadata::{MetadataServer, MetadataServerConfig, index_groups};
+use tenfour_metadata_client::MetadataConfig;
+use tenfour_metadata_client::api::User;
+use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
+use tenfour_metadata_client::folder::create_private;
 use tenfour_types::HostPort;
 
 /// Descriptors of a group that indexes objects: its store keeps up to 900 files open.

@@ -17,8 +17,8 @@ use std::path::PathBuf;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata::api::cluster::{DiskOut, Heartbeat};
-use tenfour_metadata::{ConfigScope, Metadata};
+use tenfour_metadata_client::api::cluster::{DiskOut, Heartbeat};
+use tenfour_metadata_client::{ConfigScope, Metadata};
 use tenfour_node::{
     CollectConfig, Collector, Node, NodeConfig, Repair, RepairConfig, Scrub, ScrubConfig, StartError,
     TargetConfig, one_comes,
@@ -160,7 +160,7 @@ async fn start<'a>(
     let configured = configured_targets(file, map, metadata).await?;
     let config = NodeConfig { fabric, ..node_config(file, &configured, map)? };
     for target in config.targets.iter().filter(|target| target.create) {
-        tenfour_metadata::folder::create(&target.folder)
+        tenfour_metadata_client::folder::create(&target.folder)
             .context("cannot create the folder of a new target")?;
     }
     let (id, epoch) = (NodeId(file.id), map.epoch);

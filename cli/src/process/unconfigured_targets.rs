@@ -5,7 +5,7 @@
 use super::targets::ConfiguredTarget;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
-use tenfour_metadata::api::cluster::DiskOut;
+use tenfour_metadata_client::api::cluster::DiskOut;
 use tenfour_node::Node;
 use tenfour_placement::{ClusterMap, Target, TargetState};
 use tenfour_types::shard_service::TargetStatus;

@@ -4,7 +4,7 @@ use crate::connect::NotFounded;
 use anyhow::Result;
 use std::future::Future;
 use std::time::Duration;
-use tenfour_metadata::{Metadata, MetadataError};
+use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::backoff::Backoff;
 use tenfour_types::{LogLimiter, Scaled};
 use tokio::time::{Instant, sleep};

@@ -5,7 +5,7 @@ use tenfour_gateway::keys::id_of;
 use tenfour_gateway::keys::keyring::{DEFAULT_KEY, KeyState, Keyring, RingKey};
 use tenfour_gateway::keys::master::MasterKeys;
 use tenfour_gateway::ops::encryption::by_default::Rule;
-use tenfour_metadata::api::{Bucket, Config};
+use tenfour_metadata_client::api::{Bucket, Config};
 
 /// The buckets whose objects are encrypted by this key unless a request says otherwise.
 pub fn buckets_of(config: &Config, id: &str) -> Vec<String> {
@@ -67,7 +67,7 @@ fn is_doomed(key: &&RingKey) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata::api::cluster::Identities;
+    use tenfour_metadata_client::api::cluster::Identities;
 
     #[test]
     fn gateways_that_cannot_use_the_keys_are_told_of() {

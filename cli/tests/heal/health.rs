@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use tenfour_cli::config::{self, NodeFile};
 use tenfour_cli::connect::{cluster_section_of, connect};
 use tenfour_client::Pattern;
-use tenfour_metadata::api::ClusterCommand;
+use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_types::TargetId;
 
 /// Polls until the output contains all of these: a busy machine may delay a heartbeat.

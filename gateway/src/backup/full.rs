@@ -4,7 +4,7 @@ use super::BackupError;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use tenfour_metadata::api::BackupInfo;
+use tenfour_metadata_client::api::BackupInfo;
 use tokio::task::JoinSet;
 
 /// At most one. It ends with this.

@@ -8,10 +8,10 @@
 //! All gateways see to it, by the same few words that can be repeated. Without any gateway, metadata ends it after a day, as it does theirs.
 
 use crate::gateway::Gateway;
-use tenfour_metadata::MetadataError;
-use tenfour_metadata::api::backup::BACKUP_HOLDER;
-use tenfour_metadata::api::cluster::ClusterDone;
-use tenfour_metadata::api::{
+use tenfour_metadata_client::MetadataError;
+use tenfour_metadata_client::api::backup::BACKUP_HOLDER;
+use tenfour_metadata_client::api::cluster::ClusterDone;
+use tenfour_metadata_client::api::{
     BackupInfo, ClusterAnswer, ClusterCommand, ClusterQuery, Envelope, IndexCommand, Watermark,
 };
 use tenfour_types::{ConfigVersion, LeaseId, MetaGroupId};

@@ -11,7 +11,7 @@ use crate::gateway::Gateway;
 use crate::ops::now_ms;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tenfour_metadata::api::{BackupSeries, Backups};
+use tenfour_metadata_client::api::{BackupSeries, Backups};
 use tenfour_types::Scaled;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
@@ -288,7 +288,7 @@ impl Seen {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata::api::BackupInfo;
+    use tenfour_metadata_client::api::BackupInfo;
 
     const EVERY: Duration = Duration::from_secs(600);
 

@@ -5,9 +5,9 @@
 use super::reached;
 use crate::gateway::Gateway;
 use std::time::Duration;
-use tenfour_metadata::api::backup::{BackupInfo, BackupSeries, FullBackup};
-use tenfour_metadata::api::{ClusterAnswer, ClusterQuery};
-use tenfour_metadata::{MetadataError, Reached};
+use tenfour_metadata_client::api::backup::{BackupInfo, BackupSeries, FullBackup};
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery};
+use tenfour_metadata_client::{MetadataError, Reached};
 use tenfour_placement::NodeState;
 use tenfour_types::TargetId;
 use tenfour_types::level::INCREMENTAL_BACKUPS;
@@ -101,8 +101,8 @@ pub(super) async fn lost_targets(gateway: &Gateway) -> Result<Vec<TargetId>, Met
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata::api::Backups;
-    use tenfour_metadata::api::backup::FullBackups;
+    use tenfour_metadata_client::api::Backups;
+    use tenfour_metadata_client::api::backup::FullBackups;
     use tenfour_types::MetaGroupId;
 
     /// A full backup of so many bytes, and increments on it.

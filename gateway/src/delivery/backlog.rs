@@ -3,7 +3,7 @@
 use super::refusals::Refusals;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tenfour_metadata::api::index::Backlog;
+use tenfour_metadata_client::api::index::Backlog;
 use tenfour_types::Scaled as _;
 use tokio::time::Instant;
 

@@ -20,9 +20,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tenfour_metadata::api::index::{Backlog, Event, EventPage};
-use tenfour_metadata::api::{ClusterAnswer, ClusterQuery, Envelope, IndexAnswer, IndexCommand, IndexQuery};
-use tenfour_metadata::{Metadata, MetadataError};
+use tenfour_metadata_client::api::index::{Backlog, Event, EventPage};
+use tenfour_metadata_client::api::{
+    ClusterAnswer, ClusterQuery, Envelope, IndexAnswer, IndexCommand, IndexQuery,
+};
+use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId, Scaled as _};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep};

@@ -4,7 +4,7 @@ use crate::notification;
 use crate::ops::dates::iso_date;
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
-use tenfour_metadata::api::index::{Event, EventKind};
+use tenfour_metadata_client::api::index::{Event, EventKind};
 
 /// One message. Its `sequencer` tells which of two events of one key came later: the greater, as text.
 pub(super) fn message(event: &Event, region: &str) -> Bytes {
@@ -83,7 +83,7 @@ fn encode(key: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata::api::index::Notice;
+    use tenfour_metadata_client::api::index::Notice;
     use tenfour_types::{BucketId, ETag, ObjectKey, VersionId};
 
     fn told(kind: EventKind) -> Value {

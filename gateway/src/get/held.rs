@@ -6,8 +6,8 @@
 
 use super::ObjectVersion;
 use crate::gateway::Gateway;
-use tenfour_metadata::api::IndexAnswer;
-use tenfour_metadata::{MetadataError, ReadTicket};
+use tenfour_metadata_client::api::IndexAnswer;
+use tenfour_metadata_client::{MetadataError, ReadTicket};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 

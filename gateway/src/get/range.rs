@@ -1,7 +1,7 @@
 //! Which bytes of an object are wanted.
 
 use crate::transfer::{ReadError, Wanted};
-use tenfour_metadata::api::ObjectView;
+use tenfour_metadata_client::api::ObjectView;
 use tenfour_types::Body;
 
 /// The range to ask for before the size is known: never less than what is wanted.

@@ -2,7 +2,7 @@
 
 use crate::commit::Authorised;
 use crate::gateway::Gateway;
-use tenfour_metadata::api::IndexQuery;
+use tenfour_metadata_client::api::IndexQuery;
 use tenfour_types::{BucketId, CommandId, MetaGroupId, ObjectKey, VersionId, VersionRef};
 
 /// Which version of which object is read.

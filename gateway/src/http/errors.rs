@@ -59,7 +59,7 @@ mod tests {
     use crate::keys::KeyError;
     use crate::ops::OpError;
     use crate::transfer::{AccessError, ReadError, SourceError, WriteError};
-    use tenfour_metadata::api::ClusterRefusal;
+    use tenfour_metadata_client::api::ClusterRefusal;
 
     fn status(error: impl Into<Refusal>) -> (String, u16) {
         let error = s3(error);

@@ -58,7 +58,7 @@ mod tests {
     use async_trait::async_trait;
     use parking_lot::Mutex;
     use std::sync::Arc;
-    use tenfour_metadata::api::Config;
+    use tenfour_metadata_client::api::Config;
 
     /// A cluster that says these times, one after the other, and the last one from then on.
     struct Clock(Transient, Mutex<Vec<Option<u64>>>);

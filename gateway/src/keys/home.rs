@@ -5,9 +5,9 @@ use super::{KeyError, now_s};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::cluster::{Identities, IdentityChange};
-use tenfour_metadata::api::{ClusterCommand, ClusterRefusal, Config, IndexAnswer, IndexQuery};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::cluster::{Identities, IdentityChange};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal, Config, IndexAnswer, IndexQuery};
 use tenfour_types::ConfigVersion;
 
 /// So often a change is decided anew when others were faster.

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tenfour_encryption::{DataKey, WrappingKey};
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
 use tenfour_types::SharedMap;
 
 /// The key that wraps the data keys of SSE-S3, and of SSE-KMS where a request names none. It is made when it is first needed.

@@ -22,8 +22,8 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use tenfour_access::ACCOUNT;
 use tenfour_encryption::{DataKey, WrappingKey};
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::Config;
 use tenfour_types::{Encryption, EncryptionKind};
 use thiserror::Error;
 

@@ -7,9 +7,9 @@ use crate::ops::lifecycle::{DOCUMENT, Expired, Lifecycle};
 use crate::transfer::{AccessError, Authorise, OpenBucket};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use tenfour_metadata::api::cluster::BucketSettings;
-use tenfour_metadata::api::index::{Conditions, EventKind, IndexDone, NewVersion, Notice};
-use tenfour_metadata::api::{Bucket, Config, IndexCommand, Precondition, UploadView};
+use tenfour_metadata_client::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::index::{Conditions, EventKind, IndexDone, NewVersion, Notice};
+use tenfour_metadata_client::api::{Bucket, Config, IndexCommand, Precondition, UploadView};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{Attributes, ObjectKey, VersionRef};
 

@@ -9,8 +9,8 @@ use crate::ops::lifecycle::{Rule, Walk};
 use futures::{StreamExt as _, TryStreamExt as _};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tenfour_metadata::api::index::{LifecycleRound, VersionListEntry, VersionPage, VersionsRequest};
-use tenfour_metadata::api::{Envelope, IndexAnswer, IndexCommand, IndexQuery, UploadView};
+use tenfour_metadata_client::api::index::{LifecycleRound, VersionListEntry, VersionPage, VersionsRequest};
+use tenfour_metadata_client::api::{Envelope, IndexAnswer, IndexCommand, IndexQuery, UploadView};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{
     BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, ObjectKey, Scaled, UploadId, VersionRef,

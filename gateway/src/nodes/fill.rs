@@ -7,8 +7,8 @@
 use super::Nodes;
 use std::collections::HashMap;
 use std::time::Duration;
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::{ClusterAnswer, ClusterQuery};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery};
 use tenfour_types::backoff::spread;
 use tenfour_types::level::CLUSTER_QUERIES;
 use tenfour_types::shard_service::TargetStatus;

@@ -33,7 +33,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
-use tenfour_metadata::Metadata;
+use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::Domain;
 use tenfour_types::limits::PARITY_SHARDS;

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use tenfour_access::Acl;
 use tenfour_access::acl_request::{AclError, Asked, Controls, Ownership};
 use tenfour_access::bucket_defaults::{BucketDefaults, DOCUMENT};
-use tenfour_metadata::api::cluster::BucketSettings;
-use tenfour_metadata::api::{Bucket, Config};
+use tenfour_metadata_client::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_types::{Attributes, BucketName, Headers};
 
 impl From<AclError> for Refusal {

@@ -4,8 +4,8 @@ use super::requester::Wants;
 use super::{Backend, OpError, now_ms, reading};
 use crate::transfer::{OpenBucket, ReadError, Wanted};
 use std::sync::atomic::{AtomicBool, Ordering};
-use tenfour_metadata::api::IndexCommand;
-use tenfour_metadata::api::index::{AttributeChange, EventKind, IndexDone};
+use tenfour_metadata_client::api::IndexCommand;
+use tenfour_metadata_client::api::index::{AttributeChange, EventKind, IndexDone};
 use tenfour_types::{CommandId, ObjectKey, VersionId, VersionRef};
 
 /// So often is looked at the object anew: policies have begun to speak of its tags since the last time.

@@ -7,8 +7,10 @@ use crate::transfer::{AccessError, Authorise as _, OpenBucket};
 use futures::future::join_all;
 use std::sync::Arc;
 use tenfour_access::Identity;
-use tenfour_metadata::api::cluster::{BucketChange, BucketSettings, ClusterDone};
-use tenfour_metadata::api::{Bucket, BucketState, ClusterCommand, Config, IndexAnswer, IndexQuery, User};
+use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, ClusterDone};
+use tenfour_metadata_client::api::{
+    Bucket, BucketState, ClusterCommand, Config, IndexAnswer, IndexQuery, User,
+};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, BucketName, ObjectKey, Versioning};
 

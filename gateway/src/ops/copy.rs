@@ -20,7 +20,7 @@ use crate::transfer::{
 };
 use bytes::Bytes;
 use std::time::Duration;
-use tenfour_metadata::api::index::EventKind;
+use tenfour_metadata_client::api::index::EventKind;
 use tenfour_types::Scaled;
 use tenfour_types::limits::{PUT_BYTES_MAX, STRIPE_DATA_BYTES_MAX};
 use tenfour_types::{Attributes, ChecksumKind, Manifest, ObjectKey, VersionId, VersionRef};

@@ -7,8 +7,8 @@ use super::{Backend, OpError, actions, facts, now_ms, reading};
 use crate::transfer::OpenBucket;
 use futures::StreamExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tenfour_metadata::api::IndexCommand;
-use tenfour_metadata::api::index::{Conditions, EventKind, IndexDone, NewVersion};
+use tenfour_metadata_client::api::IndexCommand;
+use tenfour_metadata_client::api::index::{Conditions, EventKind, IndexDone, NewVersion};
 use tenfour_types::{Attributes, CommandId, ObjectKey, VersionId, VersionRef};
 
 /// Commands of one multi-delete that are on their way at once: metadata batches what arrives together.

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use tenfour_access::{Context, Request, Rules, decide};
-use tenfour_metadata::api::{Config, User};
+use tenfour_metadata_client::api::{Config, User};
 use tenfour_types::{Attributes, BucketName};
 use thiserror::Error;
 

@@ -4,7 +4,7 @@ use super::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL, OBJECT_TAGS_MAX, STOR
 use super::now_ms;
 use crate::percent::percent_decode;
 use tenfour_access::policy::COPY_SOURCE;
-use tenfour_metadata::api::Precondition;
+use tenfour_metadata_client::api::Precondition;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 

@@ -10,7 +10,7 @@ use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata::api::{
+use tenfour_metadata_client::api::{
     Bucket, BucketState, Config, IndexAnswer, IndexCommand, IndexQuery, Precondition,
 };
 use tenfour_types::{Body, BucketId, BucketName, CommandId, ETag, Headers, Manifest, ObjectKey, Scaled as _};

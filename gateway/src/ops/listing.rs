@@ -6,8 +6,8 @@ use crate::transfer::Authorise as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use std::future::Future;
-use tenfour_metadata::api::index::{VersionPage, VersionsRequest};
-use tenfour_metadata::api::{ListPage, ListRequest};
+use tenfour_metadata_client::api::index::{VersionPage, VersionsRequest};
+use tenfour_metadata_client::api::{ListPage, ListRequest};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, ConfigVersion, VersionRef};
 

@@ -43,9 +43,9 @@ use encryption::EncryptionRules;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::index::{IndexDone, VersionPage, VersionsRequest};
-use tenfour_metadata::api::{
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::index::{IndexDone, VersionPage, VersionsRequest};
+use tenfour_metadata_client::api::{
     ClusterCommand, ClusterRefusal, Config, IndexAnswer, IndexCommand, IndexQuery, ListPage, ListRequest,
 };
 use tenfour_types::{CommandId, ConfigVersion, Level, MetaGroupId, ObjectKey, VersionRef};
@@ -158,7 +158,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn cluster(
         &self,
         command: ClusterCommand,
-    ) -> impl Future<Output = Result<tenfour_metadata::api::cluster::ClusterDone, OpError>> + Send;
+    ) -> impl Future<Output = Result<tenfour_metadata_client::api::cluster::ClusterDone, OpError>> + Send;
     /// The index groups.
     fn index_groups(&self) -> Vec<MetaGroupId>;
     /// How long a day of lifecycle rules is.

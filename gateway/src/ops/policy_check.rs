@@ -3,7 +3,7 @@
 use super::requester::{StoredPolicy, directory};
 use tenfour_access::policy::Finding;
 use tenfour_access::{Policy, PolicyError};
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
 
 /// The findings in bucket, inline, managed and trust policies, each with a description of its policy.
 pub fn findings(config: &Config) -> Vec<(String, Finding)> {

@@ -12,8 +12,8 @@ use crate::keys::CustomerKey;
 use crate::transfer::{AccessError, Authorise as _, OpenBucket, ReadError, Reading, Wanted};
 use std::borrow::Cow;
 use std::sync::Arc;
-use tenfour_metadata::api::index::PartPage;
-use tenfour_metadata::api::{Config, IndexAnswer, IndexQuery, Precondition};
+use tenfour_metadata_client::api::index::PartPage;
+use tenfour_metadata_client::api::{Config, IndexAnswer, IndexQuery, Precondition};
 use tenfour_types::{Attributes, CommandId, Manifest, ObjectKey, VersionId, VersionRef};
 
 /// What is asked for, and on which conditions.

@@ -9,7 +9,7 @@ use crate::keys::KeyError;
 use crate::transfer::{AccessError, ReadError, SourceError, WriteError};
 use std::borrow::Cow;
 use tenfour_access::directory::printable;
-use tenfour_metadata::api::ClusterRefusal;
+use tenfour_metadata_client::api::ClusterRefusal;
 pub use tenfour_types::native::Retry;
 use tenfour_types::{VersionId, native};
 

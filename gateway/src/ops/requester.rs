@@ -26,7 +26,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use tenfour_access::{
     ACCOUNT, Context, Credential, Decision, Directory, Identity, Principal, Request, Rules, Session, decide,
 };
-use tenfour_metadata::api::{Config, User};
+use tenfour_metadata_client::api::{Config, User};
 use tenfour_types::BucketName;
 
 /// What a request says of itself, for the conditions of policies. Asked only where there are policies.
@@ -381,7 +381,7 @@ fn rules_of(identity: &Identity) -> Rules<'_> {
 mod tests {
     use super::*;
     use crate::transfer::Authorise as _;
-    use tenfour_metadata::api::{Bucket, BucketState};
+    use tenfour_metadata_client::api::{Bucket, BucketState};
     use tenfour_types::BucketId;
 
     fn config() -> Config {

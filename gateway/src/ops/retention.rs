@@ -5,8 +5,8 @@ use super::refusal::Refusal;
 use super::requester::{Visitor, Wants};
 use super::{Backend, OpError, amend, attributes, now_ms, reading};
 use crate::transfer::{AccessError, Authorise as _, Wanted};
-use tenfour_metadata::api::Config;
-use tenfour_metadata::api::index::AttributeChange;
+use tenfour_metadata_client::api::Config;
+use tenfour_metadata_client::api::index::AttributeChange;
 use tenfour_types::{Headers, ObjectKey, Retention, RetentionMode, VersionRef};
 
 /// Refuses headers that ask for a lock which the new version cannot have.

@@ -9,8 +9,8 @@ use crate::transfer::{Authorise, OpenBucket, WriteError};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tenfour_metadata::api::index::{EventKind, IndexDone};
-use tenfour_metadata::api::{
+use tenfour_metadata_client::api::index::{EventKind, IndexDone};
+use tenfour_metadata_client::api::{
     IndexAnswer, IndexCommand, IndexQuery, Part, PartView, Precondition, UploadView,
 };
 use tenfour_types::level::VERSIONS;

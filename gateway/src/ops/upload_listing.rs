@@ -4,8 +4,8 @@ use super::requester::Wants;
 use super::{Backend, IndexGroup, OpError};
 use crate::transfer::OpenBucket;
 use std::collections::BTreeSet;
-use tenfour_metadata::MetadataError;
-use tenfour_metadata::api::{IndexAnswer, IndexQuery, UploadView};
+use tenfour_metadata_client::MetadataError;
+use tenfour_metadata_client::api::{IndexAnswer, IndexQuery, UploadView};
 use tenfour_types::UploadId;
 use tenfour_types::limits::LIST_KEYS_MAX;
 

@@ -5,7 +5,7 @@
 use super::{Backend, OpError};
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 

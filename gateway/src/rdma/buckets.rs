@@ -7,8 +7,8 @@ use super::objects::{asking, wants};
 use crate::ops::refusal::Refusal;
 use crate::ops::{Backend, acls, buckets};
 use tenfour_access::acl_request::Asked as Acl;
-use tenfour_metadata::api::Bucket;
-use tenfour_metadata::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::Bucket;
+use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::native::{Answer, Entry, From, Operation, Versions};
 use tenfour_types::{BucketName, ETag, Headers};
 

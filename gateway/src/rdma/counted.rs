@@ -6,7 +6,7 @@ use crate::ops::refusal::Refusal;
 use crate::percent::percent_encode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
 use tenfour_types::BucketName;
 use tenfour_types::native::{self, Answer, Request, Versions};
 

@@ -8,8 +8,8 @@ use crate::ops::listing::{self, Page};
 use crate::ops::refusal::Refusal;
 use crate::ops::requester::Wants;
 use crate::transfer::SourceError;
-use tenfour_metadata::api::ListEntry;
-use tenfour_metadata::api::index::{self, VersionListEntry};
+use tenfour_metadata_client::api::ListEntry;
+use tenfour_metadata_client::api::index::{self, VersionListEntry};
 use tenfour_types::limits::{KEY_BYTES_MAX, LIST_KEYS_MAX};
 use tenfour_types::native::{
     Answer, BODY_BYTES_MAX, Entry, From, LIST_WINDOW_MAX, ToClient, VersionEntry, Versions,

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_access::Session;
 use tenfour_access::session::SessionOf;
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
 use tenfour_rdma::{Connection, ConnectionError, OperationError, Received};
 use tenfour_types::native::login::{Carrier, Secrets, SigningKey, day_number};
 use tenfour_types::native::{self, Greeting, LOGIN_DEADLINE_MS, Login, LoginAnswer, SessionKeys};

@@ -15,7 +15,7 @@ use crate::ops::requester::Wants;
 use crate::ops::{Backend, OpError, actions, attributes, facts, retention};
 use crate::transfer::{Destination, ReadError, Reading, Sink, Stored, Summary, Wanted};
 use std::collections::VecDeque;
-use tenfour_metadata::api::{Precondition, index as metadata};
+use tenfour_metadata_client::api::{Precondition, index as metadata};
 use tenfour_rdma::{Buffer, Completion, OperationError, Remote};
 use tenfour_types::limits::PARTS_MAX;
 use tenfour_types::native::{

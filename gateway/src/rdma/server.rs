@@ -176,7 +176,7 @@ impl<B: Backend> Entering<B> {
         self,
         incoming: Incoming,
         mut stopped: watch::Receiver<bool>,
-        config: watch::Receiver<Arc<tenfour_metadata::api::Config>>,
+        config: watch::Receiver<Arc<tenfour_metadata_client::api::Config>>,
     ) {
         let Ok(theirs) = Greeting::decode(incoming.private_data()) else {
             tracing::debug!("a client of another protocol or version was rejected");

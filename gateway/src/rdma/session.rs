@@ -17,7 +17,7 @@ use std::collections::hash_map::Entry;
 use std::net::{IpAddr, Ipv4Addr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
 use tenfour_rdma::{Connection, ConnectionError, OperationError, Provider, Received};
 use tenfour_types::native::{
     self, Answer, CustomerKey, FrameError, GATEWAY_STOPS, How, Opener, Operation, REQUESTS_MAX, Request,

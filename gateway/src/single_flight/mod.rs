@@ -17,9 +17,9 @@ use rounds::Rounds;
 use std::hash::{Hash, Hasher};
 use std::ops::Range;
 use std::sync::Arc;
-use tenfour_metadata::api::IndexQuery;
-use tenfour_metadata::api::index::IndexAnswerAt;
-use tenfour_metadata::{Lease, MetadataError, ReadTicket};
+use tenfour_metadata_client::api::IndexQuery;
+use tenfour_metadata_client::api::index::IndexAnswerAt;
+use tenfour_metadata_client::{Lease, MetadataError, ReadTicket};
 use tenfour_types::{MetaGroupId, StripeRow};
 
 /// What the requests of one gateway share. A clone is the same.

@@ -15,8 +15,8 @@ use tenfour_gateway::keys::master::MasterKeys;
 use tenfour_gateway::ops::requester::{Requester, Wants};
 use tenfour_gateway::transfer::{OpenBucket, Wanted};
 use tenfour_gateway::{Gateway, GatewayConfig};
-use tenfour_metadata::api::index::EncryptedCopy;
-use tenfour_metadata::api::{IndexAnswer, IndexCommand, IndexQuery, IndexRefusal};
+use tenfour_metadata_client::api::index::EncryptedCopy;
+use tenfour_metadata_client::api::{IndexAnswer, IndexCommand, IndexQuery, IndexRefusal};
 use tenfour_types::{BucketName, Encryption, EncryptionKind, ObjectKey, StripeId, VersionRef};
 use tokio::time::{sleep, timeout};
 

@@ -4,7 +4,7 @@ use crate::support::harness::Cluster;
 use crate::support::scripts;
 use tenfour_gateway::doors::open_http;
 use tenfour_gateway::http::HttpConfig;
-use tenfour_metadata::api::{ClusterCommand, User};
+use tenfour_metadata_client::api::{ClusterCommand, User};
 
 const ROOT: (&str, &str) = ("root", "secret");
 const USERS: [(&str, &str); 2] = [("ALICE", "alice-secret-key"), ("BOB", "bob-secret-key")];

@@ -6,8 +6,8 @@ use crate::support::harness::Cluster;
 use crate::support::scripts;
 use tenfour_access::acl_request::Ownership;
 use tenfour_access::bucket_defaults::{BucketDefaults, DOCUMENT};
-use tenfour_metadata::api::cluster::IdentityChange;
-use tenfour_metadata::api::{ClusterCommand, User};
+use tenfour_metadata_client::api::cluster::IdentityChange;
+use tenfour_metadata_client::api::{ClusterCommand, User};
 
 const ROOT: (&str, &str) = ("root", "secret");
 const USERS: [(&str, &str); 2] = [("ALICE", "alice-secret-key"), ("BOB", "bob-secret-key")];

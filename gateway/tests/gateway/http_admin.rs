@@ -8,7 +8,7 @@ use hyper::{Request, StatusCode};
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
-use tenfour_metadata::api::{ClusterCommand, User};
+use tenfour_metadata_client::api::{ClusterCommand, User};
 use tenfour_placement::{ClusterMap, TargetState};
 use tenfour_types::NodeId;
 

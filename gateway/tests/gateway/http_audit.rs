@@ -14,7 +14,7 @@ use std::time::Duration;
 use tenfour_gateway::audit::{AuditConfig, AuditLog, AuditTarget, FileTarget, OnFailure};
 use tenfour_gateway::http::HttpConfig;
 use tenfour_gateway::ops::Backend as _;
-use tenfour_metadata::api::ClusterCommand;
+use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_rdma::Provider;
 use tenfour_types::BucketName;
 use tenfour_types::native::{self, Operation, Precondition, Retry, ToClient};

@@ -10,7 +10,7 @@ use tenfour_gateway::keys::KeysConfig;
 use tenfour_gateway::keys::master::MasterKeys;
 use tenfour_gateway::ops::encryption::EncryptionRules;
 use tenfour_gateway::ops::now_ms;
-use tenfour_metadata::api::ClusterCommand;
+use tenfour_metadata_client::api::ClusterCommand;
 
 /// Not us-east-1, so that clients have a region to discover.
 const REGION: &str = "eu-test-1";

@@ -20,7 +20,7 @@ use tenfour_gateway::keys::home::change;
 use tenfour_gateway::keys::master::MasterKeys;
 use tenfour_gateway::ops::Backend as _;
 use tenfour_gateway::ops::encryption::EncryptionRules;
-use tenfour_metadata::api::{ClusterCommand, User};
+use tenfour_metadata_client::api::{ClusterCommand, User};
 use tenfour_rdma::Provider;
 use tenfour_types::Headers;
 use tenfour_types::native::NamedPart;

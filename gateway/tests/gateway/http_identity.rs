@@ -3,8 +3,8 @@
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use crate::support::scripts;
-use tenfour_metadata::api::cluster::{IdentityChange, Quota};
-use tenfour_metadata::api::{ClusterCommand, User};
+use tenfour_metadata_client::api::cluster::{IdentityChange, Quota};
+use tenfour_metadata_client::api::{ClusterCommand, User};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_keep_their_limits_and_locks_need_the_bypass() {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tenfour_gateway::audit::{AuditConfig, AuditLog, AuditTarget, FileTarget, OnFailure};
 use tenfour_gateway::http::{HttpConfig, Proxies};
 use tenfour_gateway::ops::requester::POLICY;
-use tenfour_metadata::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::cluster::BucketSettings;
 
 /// Nobody reads but over TLS and from this network.
 const FENCED: &str = r#"{"Version": "2012-10-17", "Statement": [

@@ -5,8 +5,8 @@ use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use crate::support::scripts;
 use std::time::Duration;
-use tenfour_metadata::api::ClusterCommand;
-use tenfour_metadata::api::cluster::{BucketChange, Quota};
+use tenfour_metadata_client::api::ClusterCommand;
+use tenfour_metadata_client::api::cluster::{BucketChange, Quota};
 use tenfour_types::{BucketId, BucketName};
 use tokio::time::{sleep, timeout};
 

@@ -8,7 +8,7 @@ use hyper::StatusCode;
 use std::net::SocketAddr;
 use tenfour_gateway::ops::dates::iso_date;
 use tenfour_gateway::ops::now_ms;
-use tenfour_metadata::api::ClusterCommand;
+use tenfour_metadata_client::api::ClusterCommand;
 
 const ROOT: (&str, &str) = ("root", "secret");
 const HOUR_MS: u64 = 3_600_000;

@@ -11,7 +11,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::{Request, StatusCode};
 use tenfour_client::S3;
 use tenfour_gateway::http::{HttpConfig, SigV2, TlsFiles};
-use tenfour_metadata::api::BucketState;
+use tenfour_metadata_client::api::BucketState;
 use time::format_description::well_known::Rfc3339;
 use time::{Duration, OffsetDateTime};
 

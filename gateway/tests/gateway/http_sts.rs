@@ -14,8 +14,8 @@ use tenfour_access::session::SessionOf;
 use tenfour_client::native::{Client, ClientConfig, Error, GetOptions, PutOptions};
 use tenfour_gateway::ops::{Backend as _, now_ms};
 use tenfour_gateway::sessions::{self, KEY_DOCUMENT, new_key_document};
-use tenfour_metadata::api::cluster::IdentityChange;
-use tenfour_metadata::api::{ClusterCommand, Config, User};
+use tenfour_metadata_client::api::cluster::IdentityChange;
+use tenfour_metadata_client::api::{ClusterCommand, Config, User};
 use tenfour_rdma::Provider;
 use tokio::time::sleep;
 

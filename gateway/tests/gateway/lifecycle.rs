@@ -9,9 +9,9 @@ use tenfour_gateway::http::HttpConfig;
 use tenfour_gateway::ops::lifecycle::{DOCUMENT, Expiration, Lifecycle, Rule};
 use tenfour_gateway::transfer::Wanted;
 use tenfour_gateway::{Gateway, ops};
-use tenfour_metadata::api::cluster::{BucketChange, BucketSettings, ObjectLock};
-use tenfour_metadata::api::index::LifecycleRound;
-use tenfour_metadata::api::{ClusterCommand, Envelope, IndexAnswer, IndexCommand, IndexQuery};
+use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, ObjectLock};
+use tenfour_metadata_client::api::index::LifecycleRound;
+use tenfour_metadata_client::api::{ClusterCommand, Envelope, IndexAnswer, IndexCommand, IndexQuery};
 use tenfour_types::{BucketName, CommandId, ConfigVersion, LeaseId, MetaGroupId, ObjectKey, Versioning};
 use tokio::time::{sleep, timeout};
 

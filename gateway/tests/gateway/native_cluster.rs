@@ -13,7 +13,7 @@ use tenfour_client::native::{
 use tenfour_gateway::Gateway;
 use tenfour_gateway::doors::open_http;
 use tenfour_gateway::http::HttpConfig;
-use tenfour_metadata::api::{ClusterCommand, User};
+use tenfour_metadata_client::api::{ClusterCommand, User};
 use tenfour_rdma::Provider;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};

@@ -17,7 +17,7 @@ use tenfour_gateway::GatewayConfig;
 use tenfour_gateway::ops::Backend as _;
 use tenfour_gateway::ops::encryption::EncryptionRules;
 use tenfour_gateway::ops::requester::POLICY;
-use tenfour_metadata::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_rdma::Provider;
 use tenfour_types::native::{Operation, Read, Request, ToClient, ToGateway};
 

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tenfour_client::native::{Client, Error, GetOptions, PutMode, PutOptions};
 use tenfour_gateway::ops::Backend as _;
-use tenfour_metadata::api::ClusterCommand;
+use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_rdma::{Endpoint, OperationError, Provider, Remote};
 use tenfour_types::native::{
     Answer, Content, HEAD_BYTES, How, LoginAnswer, Operation, Precondition, REQUESTS_MAX, Read, Request,
@@ -372,7 +372,7 @@ async fn a_hundred_thousand_random_keys_open_nothing() {
     random_keys(&BOTH, 100_000).await;
 }
 
-type Change = fn(&mut tenfour_metadata::api::Config);
+type Change = fn(&mut tenfour_metadata_client::api::Config);
 
 /// How long after this change Alice's sessions have been told to end.
 async fn told_within(change: Change) -> Duration {

@@ -5,7 +5,7 @@ use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use aws_lc_rs::digest::{SHA256, digest};
 use std::net::SocketAddr;
-use tenfour_metadata::api::{ClusterCommand, User};
+use tenfour_metadata_client::api::{ClusterCommand, User};
 
 const ROOT: (&str, &str) = ("root", "secret");
 const TEAM: (&str, &str) = ("team", "team-secret");

@@ -21,5 +21,6 @@ pub(crate) use machine::Machine;
 pub(crate) use network::{GroupHeartbeat, Links, SnapshotBegin, send_heartbeats};
 pub(crate) use reader::{AnswerCluster, Question};
 pub(crate) use reply::{CommandReply, Failure, Outcome, ReadReply, ReplyTo, put_done};
+pub use tables::index_groups;
 pub(crate) use tables::{Tables, applied, change_members, members, tables_folder};
 pub use timing::RaftTiming;

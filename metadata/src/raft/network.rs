@@ -12,7 +12,6 @@ mod vote_guard;
 pub(crate) use heartbeats::{GroupHeartbeat, Pulse, send_heartbeats};
 pub(super) use vote_guard::survey;
 
-use crate::net::{Expect, Frame, Identity, Kind, Link, LinkError, Pipe};
 use crate::raft::CatchingUp;
 use crate::raft_types::{LogId, Replica, SnapshotMeta, Supervisor, TypeConfig, Vote};
 use crate::store::{GroupArchive, LogStore};
@@ -33,6 +32,7 @@ use std::future::Future;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::net::{Expect, Frame, Identity, Kind, Link, LinkError, Pipe};
 use tenfour_types::{HostPort, Scaled};
 use thiserror::Error;
 use tokio::sync::Notify;
@@ -381,13 +381,13 @@ impl RaftNetwork<TypeConfig> for Client {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::{GroupStatus, ReplicaStatus};
-    use crate::net::{FrameReader, Hello, Role};
     use crate::raft_types::SnapshotStream;
     use crate::store::{Database, Writer};
     use bytes::Bytes;
     use openraft::CommittedLeaderId;
     use std::path::Path;
+    use tenfour_metadata_client::client::{GroupStatus, ReplicaStatus};
+    use tenfour_metadata_client::net::{FrameReader, Hello, Role};
     use tenfour_rdma::{ClusterKey, handshake};
     use tenfour_types::{ClusterId, MetaGroupId};
     use tokio::io::AsyncWriteExt;

@@ -2,16 +2,16 @@
 //!
 //! It knows nothing of what a command does, only whether it can be read: what cannot is never proposed.
 
-use crate::api::{Envelope, IndexCommand};
 use crate::raft::election::leader;
 use crate::raft::reply::{answer, answer_soon, fail};
 use crate::raft::{CommandReply, Failure, ReplyTo};
-use crate::raft_types::{BatchBuilder, ClusterEnvelope, Raft, Replica, Replies};
+use crate::raft_types::{BatchBuilder, Raft, Replica, Replies};
 use bytes::Bytes;
 use openraft::ServerState;
 use openraft::metrics::RaftServerMetrics;
 use std::sync::Arc;
 use std::time::Instant;
+use tenfour_metadata_client::api::{ClusterEnvelope, Envelope, IndexCommand};
 use tenfour_types::MetaGroupId;
 use tenfour_types::figures::Histogram;
 use tokio::sync::mpsc;

@@ -5,9 +5,6 @@
 //! the background reads hundreds of rows each, and all nodes ask all the time: it is answered apart, by a few threads, so that no client
 //! waits for it.
 
-use crate::api::index::IndexAnswerAt;
-use crate::api::{ClusterAnswer, ClusterQuery, IndexQuery, ReadAt};
-use crate::net::{ATTEMPT_TIMEOUT, Outbox};
 use crate::raft::network::Pulse;
 use crate::raft::reply::{put_done, put_read, touch};
 use crate::raft::{Failure, Machine, ReadReply};
@@ -17,6 +14,9 @@ use crate::table::{Table, TableError};
 use openraft::error::{CheckIsLeaderError, ForwardToLeader, RaftError};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::index::IndexAnswerAt;
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery, IndexQuery, ReadAt};
+use tenfour_metadata_client::net::{ATTEMPT_TIMEOUT, Outbox};
 use tenfour_types::MetaGroupId;
 use tenfour_types::Scaled;
 use tenfour_types::bugs::{Bug, is_planted};
@@ -201,9 +201,9 @@ fn not_leader(forward: ForwardToLeader<u64, Replica>) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::{FrameReader, Kind};
     use crate::raft::Tables;
     use crate::table::FjallStore;
+    use tenfour_metadata_client::net::{FrameReader, Kind};
     use tenfour_types::{BucketId, Level};
     use tokio::net::{TcpListener, TcpStream};
 

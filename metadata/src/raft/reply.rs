@@ -3,10 +3,10 @@
 //! It sends nothing by itself: whoever put answers into connections has them sent, once for many. Every request that is taken gets
 //! exactly one answer while its connection lives.
 
-use crate::api::{ClusterReply, IndexReply};
-use crate::net::{Frame, Kind, Outbox};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use tenfour_metadata_client::api::{ClusterReply, IndexReply};
+use tenfour_metadata_client::net::{Frame, Kind, Outbox};
 use tenfour_types::Level;
 use tenfour_types::level::LARGE_ANSWERS;
 use tokio::sync::oneshot;
@@ -125,7 +125,7 @@ pub(super) fn touch(touched: &mut Vec<Arc<Outbox>>, outbox: Arc<Outbox>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::FrameReader;
+    use tenfour_metadata_client::net::FrameReader;
     use tenfour_types::limits::MESSAGE_BYTES_MAX;
     use tokio::net::{TcpListener, TcpStream};
 

@@ -1,9 +1,6 @@
 //! The tables of a group, with the rows that Raft has in them: the last entry that was applied, and the members.
 
-use crate::api::{Envelope, IndexCommand};
-use crate::raft_types::{
-    Batch, ClusterEnvelope, Entry, LogId, MalformedBatch, Replica, Replies, StoredMembership,
-};
+use crate::raft_types::{Batch, Entry, LogId, MalformedBatch, Replica, Replies, StoredMembership};
 use crate::state::{apply_cluster, apply_index};
 use crate::store::Database;
 use crate::table::{
@@ -14,11 +11,13 @@ use openraft::Membership;
 use openraft::entry::EntryPayload;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::io::Read;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::{ClusterEnvelope, Envelope, IndexCommand};
 
 /// Entries that are applied in one commit of the table.
 const ENTRIES_PER_COMMIT: usize = 128;
@@ -174,6 +173,14 @@ pub(crate) fn tables_folder(replica: &Path, group: u16) -> PathBuf {
     replica.join(format!("group-{group}"))
 }
 
+/// Of how many groups that index objects a replica's folder holds the tables, also of those that have come by splits.
+pub fn index_groups(replica: &Path) -> usize {
+    let entries = fs::read_dir(replica).into_iter().flatten().flatten();
+    let number =
+        |entry: fs::DirEntry| entry.file_name().to_str()?.strip_prefix("group-")?.parse::<u16>().ok();
+    entries.filter_map(number).count()
+}
+
 fn each<C: DeserializeOwned, R>(
     batch: &Batch,
     mut apply: impl FnMut(C) -> Result<R, TableError>,
@@ -226,4 +233,20 @@ pub(super) fn row<T: DeserializeOwned>(
 ) -> Result<Option<T>, TableError> {
     let Some(bytes) = table.get(Space::Raft, key)? else { return Ok(None) };
     postcard::from_bytes::<Option<T>>(&bytes).map_err(|error| TableError::Corrupt(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn groups_are_counted_by_the_folders_of_their_tables() {
+        let replica = tempfile::tempdir().unwrap();
+        assert_eq!(index_groups(&replica.path().join("none")), 0);
+        for folder in [1, 2, 11].map(|group| tables_folder(replica.path(), group)) {
+            fs::create_dir(folder).unwrap();
+        }
+        fs::create_dir(replica.path().join("log")).unwrap();
+        assert_eq!(index_groups(replica.path()), 3);
+    }
 }

@@ -10,12 +10,11 @@ pub use runtime::SupervisedRuntime;
 pub(crate) use runtime::Supervisor;
 pub use snapshot::SnapshotStream;
 
-use crate::api::{ClusterCommand, ClusterReply, IndexReply};
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::Visitor;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
-use tenfour_types::CommandId;
+use tenfour_metadata_client::api::{ClusterReply, IndexReply};
 use tenfour_types::limits::RAFT_ENTRY_BYTES_MAX;
 
 openraft::declare_raft_types!(
@@ -45,14 +44,6 @@ pub struct Replica {
     pub address: String,
     /// The life of its store. A store that was lost and recreated has another, and is a stranger.
     pub incarnation: u128,
-}
-
-/// A command for group 0 as it is sent and logged.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct ClusterEnvelope {
-    /// Its name, when it must not happen twice; the plumbing's own commands may.
-    pub(crate) id: Option<CommandId>,
-    pub(crate) command: ClusterCommand,
 }
 
 /// The format of a batch (stored).

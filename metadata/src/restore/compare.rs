@@ -3,34 +3,20 @@
 //! Rows are corrected where their shards lie elsewhere than the restored map says; what has no row is counted and named, and never touched.
 
 use super::{RestoreError, of_group};
-use crate::api::Config;
 use crate::raft::Tables;
 use crate::state::{may_name, relocate, was_decided};
 use crate::table::{Overlay, Scan, Space, TableError};
 use std::collections::VecDeque;
 use std::iter::Peekable;
 use std::sync::Arc;
+use tenfour_metadata_client::api::Config;
+use tenfour_metadata_client::backup::HeldShard;
 use tenfour_placement::ClusterMap;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX};
-use tenfour_types::{Digest, MetaGroupId, Override, ShardIndex, StripeId, StripeRow, TargetId, Wire};
+use tenfour_types::{MetaGroupId, Override, ShardIndex, StripeId, StripeRow, TargetId, Wire};
 
 /// Rows that are read, and corrected, together.
 const ROWS_AT_ONCE: usize = 1024;
-
-/// A shard that a disk holds.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct HeldShard {
-    /// Of which stripe.
-    pub stripe: StripeId,
-    /// Which of the 14.
-    pub index: ShardIndex,
-    /// Its digest.
-    pub digest: Digest,
-    /// Where it is.
-    pub target: TargetId,
-    /// What it takes on the disk, bytes.
-    pub bytes: u32,
-}
 
 /// How disks and restored table fit.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -222,6 +208,7 @@ fn page(table: &dyn crate::table::Table, after: Option<StripeId>) -> Result<Vec<
 mod tests {
     use super::*;
     use tenfour_placement::{PlacementGroup, Slot};
+    use tenfour_types::Digest;
     use tenfour_types::limits::TOTAL_SHARDS;
     use tenfour_types::{Epoch, GroupId, LeaseId};
 

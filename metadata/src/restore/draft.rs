@@ -5,11 +5,8 @@
 //! (`metadata/src/server/splits/follow.rs`).
 
 use super::survivor::copy;
-use super::{Comparison, HeldShard, InUse, Notable, ReplicaPlace, RestoreError, State, Survivor};
+use super::{Comparison, Notable, ReplicaPlace, RestoreError, State, Survivor};
 use super::{at, compare, fill, of_group};
-use crate::api::backup::BackupInfo;
-use crate::api::index::Fence;
-use crate::backup::Backup;
 use crate::raft::{Tables, applied, change_members};
 use crate::raft_types::{Replica, Vote};
 use crate::state::{
@@ -23,6 +20,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
+use tenfour_metadata_client::api::backup::BackupInfo;
+use tenfour_metadata_client::api::index::Fence;
+use tenfour_metadata_client::backup::{Backup, HeldShard, InUse};
 use tenfour_types::MetaGroupId;
 
 pub(super) struct Draft {

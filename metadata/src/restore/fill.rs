@@ -2,10 +2,10 @@
 
 use super::RestoreError;
 use super::of_group;
-use crate::backup::{Chain, Part};
 use crate::raft::{Tables, applied};
 use crate::table::{TableError, read_increment};
 use std::io::{self, Read};
+use tenfour_metadata_client::backup::{Chain, Part};
 use tenfour_types::MetaGroupId;
 
 /// Reads one part of the backup of that number, from its beginning.

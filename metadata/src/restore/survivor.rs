@@ -4,8 +4,6 @@
 //! and this one had not is lost. Its folder is read, and not changed but as any start of the replica does.
 
 use super::RestoreError;
-use crate::api::Backups;
-use crate::client::{Metadata, MetadataConfig, MetadataStatus};
 use crate::raft::{Tables, applied, members, tables_folder};
 use crate::raft_types::{Entry, LogId, SnapshotStream};
 use crate::state::{backups, group_of_tables, split_at, split_off};
@@ -14,6 +12,8 @@ use crate::table::{Overlay, TableError};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use tenfour_metadata_client::api::Backups;
+use tenfour_metadata_client::client::{Metadata, MetadataConfig, MetadataStatus};
 use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 
 /// Entries of a log that are read, and applied, together.

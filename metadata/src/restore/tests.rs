@@ -1,12 +1,8 @@
 //! A lone replica whose log tells more than its tables: of backups, and of a group that was divided and has not begun there.
 
 use super::*;
-use crate::api::cluster::{ClusterDone, SplitPhase};
-use crate::api::index::{IndexAnswer, IndexCommand};
-use crate::api::{Bucket, ClusterAnswer, ClusterCommand, ClusterQuery, Envelope, IndexQuery, Precondition};
-use crate::client::{Metadata, MetadataConfig};
 use crate::raft::{Tables, tables_folder};
-use crate::raft_types::{BatchBuilder, ClusterEnvelope, Entry, LogId};
+use crate::raft_types::{BatchBuilder, Entry, LogId};
 use crate::server::testing::{PATIENCE, PAUSE, free_address, start};
 use crate::state::pending_fences;
 use openraft::EntryPayload;
@@ -14,6 +10,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 use survivor::copy;
+use tenfour_metadata_client::api::cluster::{ClusterDone, SplitPhase};
+use tenfour_metadata_client::api::index::{IndexAnswer, IndexCommand};
+use tenfour_metadata_client::api::{
+    Bucket, ClusterAnswer, ClusterCommand, ClusterEnvelope, ClusterQuery, Envelope, IndexQuery, Precondition,
+};
+use tenfour_metadata_client::client::{Metadata, MetadataConfig};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{
     Body, BucketName, CommandId, ConfigVersion, ETag, Headers, LeaseId, Manifest, ObjectKey,

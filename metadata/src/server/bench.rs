@@ -4,12 +4,8 @@
 //! State machines, tables and failure detector are those that serve. There is no Raft here, no log and no connection, so that millions of entries are
 //! applied in minutes.
 
-use crate::api::cluster::Heartbeat;
-use crate::api::{
-    ClusterAnswer, ClusterCommand, ClusterQuery, Envelope, IndexAnswer, IndexCommand, IndexQuery,
-};
 use crate::raft::{Machine, Tables, tables_folder};
-use crate::raft_types::{BatchBuilder, ClusterEnvelope, Entry, LogId, Replies};
+use crate::raft_types::{BatchBuilder, Entry, LogId, Replies};
 use crate::server::cluster::{Cluster, LastHeartbeat};
 use crate::server::leader::detector::{SilenceLimits, judge};
 use crate::state::{pending_fences, query_index};
@@ -23,6 +19,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::cluster::Heartbeat;
+use tenfour_metadata_client::api::{
+    ClusterAnswer, ClusterCommand, ClusterEnvelope, ClusterQuery, Envelope, IndexAnswer, IndexCommand,
+    IndexQuery,
+};
 use tenfour_types::limits::{NODE_DOWN_AFTER_MS, NODE_OUT_AFTER_MS, NODE_SUSPECT_AFTER_MS};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId};
 

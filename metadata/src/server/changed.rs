@@ -3,9 +3,9 @@
 //!
 //! The index groups are told of every new map and config by a fence, so the fences since say whether there is one.
 
-use crate::api::index::Fence;
 use crate::state::{ClusterOverview, pending_fences};
 use crate::table::{Table, TableError};
+use tenfour_metadata_client::api::index::Fence;
 
 /// With more fences since, or in a group that is further behind, both are decoded.
 const FENCES_MAX: usize = 64;
@@ -54,10 +54,10 @@ impl Changed {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::ClusterCommand;
-    use crate::api::cluster::User;
     use crate::state::{apply_cluster, cluster_config, cluster_map, query_cluster};
     use crate::table::MemoryTable;
+    use tenfour_metadata_client::api::ClusterCommand;
+    use tenfour_metadata_client::api::cluster::User;
     use tenfour_types::{BucketName, ClusterId, Level, MetaGroupId, NodeId, TargetId};
 
     #[test]

@@ -3,11 +3,6 @@
 //! Only reads through [`Cluster::answer`] are linearizable (they come behind a `ReadIndex` round); everything else here is what
 //! this replica has applied so far, and serves as a hint.
 
-use crate::api::cluster::{
-    ClusterStatus, CollectProgress, DiskOut, Locations, Pace, Rebalancing, RepairProgress, ScrubProgress,
-    Splits,
-};
-use crate::api::{ClusterAnswer, ClusterQuery, Config};
 use crate::raft::Machine;
 use crate::server::changed::Changed;
 use crate::server::history::History;
@@ -23,6 +18,11 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::cluster::{
+    ClusterStatus, CollectProgress, DiskOut, Locations, Pace, Rebalancing, RepairProgress, ScrubProgress,
+    Splits,
+};
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery, Config};
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_types::figures::DiskFigures;
 use tenfour_types::level::CONFIG_ENTRIES;

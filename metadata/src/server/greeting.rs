@@ -1,9 +1,9 @@
 //! What replicas tell each other before any of them leads: who they are, and which members they know.
 
-use crate::net::{Expect, Identity as Introduction, Kind, Link, LinkError};
 use crate::server::Core;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
+use tenfour_metadata_client::net::{Expect, Identity as Introduction, Kind, Link, LinkError};
 use tenfour_types::{HostPort, Scaled};
 
 /// A replica answers within this.

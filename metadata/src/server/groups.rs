@@ -1,10 +1,10 @@
 //! The Raft groups of this replica: group 0, and the index groups that it has. These come by splits and from other replicas, and go there.
 
-use crate::api::cluster::INDEX_GROUPS_MAX;
 use crate::raft::Group;
 use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
 use tenfour_types::MetaGroupId;
 
 /// By their numbers.

@@ -2,10 +2,10 @@
 //!
 //! Invariant: each step begins where the one before ended, and all together are smaller than half of what they change.
 
-use crate::api::{Config, Delta};
 use serde::Serialize;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use tenfour_metadata_client::api::{Config, Delta};
 use tenfour_placement::{ClusterMap, MapDifference};
 use tenfour_types::{ConfigVersion, Epoch, Wire};
 
@@ -90,7 +90,7 @@ impl<T: Serialize> Steps<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::{Bucket, BucketState};
+    use tenfour_metadata_client::api::{Bucket, BucketState};
     use tenfour_placement::{Node, NodeState};
     use tenfour_types::{BucketId, BucketName, NodeId};
 

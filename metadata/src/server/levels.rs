@@ -4,8 +4,7 @@
 //! to this replica, gateways above all, which come to every replica in turn. A node that is down is waited for: it may come back as it was.
 //! Who comes later with an older version is told so, instead of an answer that it might not understand.
 
-use crate::api::{ClusterCommand, LevelStatus};
-use crate::raft_types::{ClusterEnvelope, Replica};
+use crate::raft_types::Replica;
 use crate::server::Core;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -13,6 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope, LevelStatus};
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_types::{Level, NodeId, Scaled};
 

@@ -24,9 +24,6 @@ pub(crate) mod testing;
 pub use service::joining::{HandOut, Joiner};
 pub use start::StartError;
 
-use crate::api::User;
-use crate::api::cluster::Locations;
-use crate::net::{Hello, Identity as Introduction};
 use crate::raft::{Group, Links, RaftTiming, Tables};
 use crate::raft_types::Replica;
 use crate::server::cluster::{Cluster, View};
@@ -43,6 +40,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use tenfour_metadata_client::api::User;
+use tenfour_metadata_client::api::cluster::Locations;
+use tenfour_metadata_client::net::{Hello, Identity as Introduction};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::Scaled;
 use tenfour_types::limits::{

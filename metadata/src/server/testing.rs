@@ -1,12 +1,12 @@
 //! Replicas in one process, for tests that look into them.
 
-use crate::api::User;
 use crate::server::{MetadataServer, MetadataServerConfig};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
 use std::time::Duration;
+use tenfour_metadata_client::api::User;
 use tenfour_rdma::ClusterKey;
 use tenfour_types::ClusterId;
 

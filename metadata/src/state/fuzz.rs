@@ -12,12 +12,11 @@ use super::{
     apply_cluster, apply_index, are_lists_true, cluster_config, cluster_map, init_index, is_usage_true, keys,
     pending_fences, query_cluster, query_index,
 };
-use crate::api::cluster::ClusterCommand;
-use crate::api::index::{Event, Fence, IndexCommand, IndexQuery, IndexReply, Part};
-use crate::api::{Envelope, User};
-use crate::raft_types::ClusterEnvelope;
 use crate::table::{MemoryTable, Overlay};
 use serde::{Serialize, de::DeserializeOwned};
+use tenfour_metadata_client::api::cluster::ClusterCommand;
+use tenfour_metadata_client::api::index::{Event, Fence, IndexCommand, IndexQuery, IndexReply, Part};
+use tenfour_metadata_client::api::{ClusterEnvelope, Envelope, User};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, Manifest, MetaGroupId, StripeRow};
 
 const GROUP: MetaGroupId = MetaGroupId(1);
@@ -255,14 +254,18 @@ mod tests {
         part_command, put_command, put_envelope, stripe,
     };
     use super::*;
-    use crate::api::cluster::Founding;
-    use crate::api::cluster::Pace;
-    use crate::api::cluster::{BucketChange, BucketSettings, IdentityChange, ObjectLock, Quota};
-    use crate::api::index::{AttributeChange, Conditions, EventKind, NewVersion, Notice, VersionsRequest};
-    use crate::api::index::{
+    use crate::fuzz::replay::replay;
+    use tenfour_metadata_client::api::cluster::Founding;
+    use tenfour_metadata_client::api::cluster::Pace;
+    use tenfour_metadata_client::api::cluster::{
+        BucketChange, BucketSettings, IdentityChange, ObjectLock, Quota,
+    };
+    use tenfour_metadata_client::api::index::{
+        AttributeChange, Conditions, EventKind, NewVersion, Notice, VersionsRequest,
+    };
+    use tenfour_metadata_client::api::index::{
         ListRequest, Precondition, ShardAway, Share, SlotMove, StripeSelector, Watermark,
     };
-    use crate::fuzz::replay::replay;
     use tenfour_placement::NodeState;
     use tenfour_types::{
         Attributes, Body, BucketId, BucketName, ClusterId, ETag, Epoch, GroupId, Headers, Level, NodeId,

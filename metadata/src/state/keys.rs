@@ -2,7 +2,7 @@
 //!
 //! A key that is followed by something else is escaped (0x00 becomes 0x00 0xff, and 0x00 0x00 ends it), which keeps its order.
 
-use crate::api::index::StripeSelector;
+use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_types::{
     BucketId, CommandId, Epoch, GroupId, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId, TargetId,
     UploadId, VersionId,

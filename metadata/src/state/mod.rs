@@ -14,7 +14,7 @@ mod rows;
 mod tests;
 
 pub use cluster::{
-    ClusterOverview, InUse, apply_cluster, backup_series, backups, backups_before, cluster_config,
+    ClusterOverview, apply_cluster, backup_series, backups, backups_before, cluster_config,
     cluster_config_after, cluster_level, cluster_map, config_page, config_slots, config_updates, locations,
     pace, pending_fences, query_cluster, removed_numbers, restored, resume_fences, series_restored, splits,
     was_removed,

@@ -9,7 +9,7 @@ use tenfour_types::{
     LeaseId, Manifest, MetaGroupId, StripeId, StripeRow, UploadId, VersionId,
 };
 
-use crate::api::index::{STRIPES_MAX, Watermark};
+use tenfour_metadata_client::api::index::{STRIPES_MAX, Watermark};
 
 /// Version of all rows (*stored*). `Manifest` and `StripeRow` rows have the same form as their own codec gives them.
 const ROW_VERSION: u8 = 1;

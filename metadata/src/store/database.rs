@@ -51,7 +51,7 @@ impl Database {
     pub(crate) fn open(folder: &Path) -> Result<Self, StoreError> {
         let failed = |what: String| StoreError::Failed { folder: folder.to_owned(), what };
         let damaged = |what: String| StoreError::Damaged { folder: folder.to_owned(), what };
-        crate::folder::create(folder).map_err(|error| failed(error.to_string()))?;
+        tenfour_metadata_client::folder::create(folder).map_err(|error| failed(error.to_string()))?;
         wait_until_free(&folder.join("db"));
         let config = sled::Config::default()
             .path(folder)

@@ -15,8 +15,6 @@ use super::change_log::{ChangeLog, Changed};
 use super::damage::{Damage, failed, is_damage};
 use super::flushes::FlushWatch;
 use super::generations::{self, Remover};
-use super::integrity::check_tables;
-use super::journal;
 use super::removed::{Removed, Worth};
 use super::snapshot::{self, SnapshotSummary};
 use super::{Changes, Scan, Space, Store, Table, TableError, Visit};
@@ -34,6 +32,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::integrity::{check_tables, journal};
 
 const CHANGED: &str = "changed";
 /// Block cache of one group, bytes.
@@ -65,7 +64,7 @@ pub struct FjallStore {
 impl FjallStore {
     /// Opens the store in a folder, or begins an empty one there.
     pub fn open(folder: &Path) -> Result<Self, TableError> {
-        crate::folder::create(folder)?;
+        tenfour_metadata_client::folder::create(folder)?;
         let number = match generations::current(folder)? {
             Some(number) => number,
             None => {
@@ -110,7 +109,7 @@ impl FjallStore {
 
     /// Puts the tables of a snapshot in the place of those in a folder, which need not be readable. What was there stays until they are whole.
     pub fn replace(folder: &Path, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
-        crate::folder::create(folder)?;
+        tenfour_metadata_client::folder::create(folder)?;
         let old = generations::all(folder)?.into_iter().max().unwrap_or(0);
         let new = Generation::open(folder, old + 1)?;
         let filled = new.fill(snapshot).and_then(|summary| {
@@ -281,7 +280,7 @@ impl Generation {
         .map_err(opening_failed)?;
         let open = |space: Space| database.keyspace(space.name(), options).map_err(opening_failed);
         let keyspaces = Space::ALL.into_iter().map(open).collect::<Result<Vec<_>, _>>()?;
-        crate::folder::keep_keyspaces(&path)?;
+        tenfour_metadata_client::folder::keep_keyspaces(&path)?;
         let damage = Arc::new(Damage::of(&path));
         let newest =
             keyspaces.iter().filter_map(|keyspace| keyspace.tree.get_highest_persisted_seqno()).max();

@@ -13,8 +13,6 @@ mod fjall;
 mod flushes;
 mod generations;
 mod increment;
-pub mod integrity;
-pub(crate) mod journal;
 mod memory;
 mod overlay;
 #[cfg(any(test, feature = "fuzzing"))]

@@ -4,9 +4,9 @@ use crate::harness::Cluster;
 use crate::members::caught_up;
 use crate::service::decided;
 use std::cell::Cell;
-use tenfour_metadata::api::cluster::{IDENTITY_BYTES_MAX, IdentityChange};
-use tenfour_metadata::api::{ClusterCommand, ClusterRefusal, ClusterReply};
-use tenfour_metadata::{ConfigScope, Metadata};
+use tenfour_metadata_client::api::cluster::{IDENTITY_BYTES_MAX, IdentityChange};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal, ClusterReply};
+use tenfour_metadata_client::{ConfigScope, Metadata};
 
 async fn set(metadata: &Metadata, documents: &[(&str, &str)]) -> ClusterReply {
     let documents: Vec<_> =

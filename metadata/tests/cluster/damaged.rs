@@ -5,7 +5,7 @@ use crate::members::{caught_up, purge};
 use crate::splits::{begin, complete, splits};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use tenfour_metadata::{Metadata, MetadataConfig};
+use tenfour_metadata_client::{Metadata, MetadataConfig};
 use tenfour_types::MetaGroupId;
 
 /// In a group's store, numbered as they were made.

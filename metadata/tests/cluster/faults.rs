@@ -5,10 +5,10 @@ use crate::members::caught_up;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tenfour_metadata::api::cluster::Heartbeat;
-use tenfour_metadata::api::index::IndexDone;
-use tenfour_metadata::api::{IndexQuery, Precondition};
-use tenfour_metadata::{Metadata, MetadataConfig, MetadataError, MetadataStatus};
+use tenfour_metadata_client::api::cluster::Heartbeat;
+use tenfour_metadata_client::api::index::IndexDone;
+use tenfour_metadata_client::api::{IndexQuery, Precondition};
+use tenfour_metadata_client::{Metadata, MetadataConfig, MetadataError, MetadataStatus};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_a_leader_is_lost_service_is_back_in_3_seconds_with_everything() {

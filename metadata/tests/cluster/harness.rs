@@ -8,14 +8,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
-use tenfour_metadata::api::cluster::ClusterDone;
-use tenfour_metadata::api::index::IndexAnswer;
-use tenfour_metadata::api::{
+use tenfour_metadata::{MetadataServer, MetadataServerConfig, StartError};
+use tenfour_metadata_client::api::cluster::ClusterDone;
+use tenfour_metadata_client::api::index::IndexAnswer;
+use tenfour_metadata_client::api::{
     Bucket, ClusterCommand, Envelope, IndexCommand, IndexQuery, ObjectView, Precondition, User,
 };
-use tenfour_metadata::{
-    Lease, Metadata, MetadataConfig, MetadataServer, MetadataServerConfig, MetadataStatus, StartError,
-};
+use tenfour_metadata_client::{Lease, Metadata, MetadataConfig, MetadataStatus};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{
     Body, BucketName, ClusterId, CommandId, ETag, Headers, Manifest, MetaGroupId, ObjectKey,

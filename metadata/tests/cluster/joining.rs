@@ -2,9 +2,8 @@
 
 use crate::harness::{Cluster, key};
 use std::sync::Arc;
-use tenfour_metadata::{
-    HandOut, JoinError, JoinToken, Joiner, MetadataServer, MetadataServerConfig, ask_to_join,
-};
+use tenfour_metadata::{HandOut, Joiner, MetadataServer, MetadataServerConfig};
+use tenfour_metadata_client::{JoinError, JoinToken, ask_to_join};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::HostPort;
 

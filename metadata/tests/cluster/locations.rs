@@ -6,8 +6,9 @@ use crate::splits::{Load, begin, complete, listed, splits};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata::api::{ClusterCommand, ClusterRefusal};
-use tenfour_metadata::{Metadata, MetadataServer};
+use tenfour_metadata::MetadataServer;
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal};
 use tenfour_types::MetaGroupId;
 
 const PAUSE: Duration = Duration::from_millis(50);

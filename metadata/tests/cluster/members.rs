@@ -3,10 +3,9 @@
 use crate::harness::{Cluster, PATIENCE, Writer, free_address, status_of};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
-use tenfour_metadata::api::{ClusterCommand, User};
-use tenfour_metadata::{
-    GroupStatus, Metadata, MetadataConfig, MetadataServer, MetadataServerConfig, MetadataStatus,
-};
+use tenfour_metadata::{MetadataServer, MetadataServerConfig};
+use tenfour_metadata_client::api::{ClusterCommand, User};
+use tenfour_metadata_client::{GroupStatus, Metadata, MetadataConfig, MetadataStatus};
 use tenfour_types::MetaGroupId;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

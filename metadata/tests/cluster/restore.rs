@@ -5,16 +5,14 @@ use crate::members::{caught_up, voters_become};
 use std::collections::BTreeMap;
 use std::io::{Cursor, Read};
 use std::time::Instant;
-use tenfour_metadata::api::cluster::{BucketChange, ClusterDone, ObjectLock};
-use tenfour_metadata::api::index::{Conditions, IndexAnswer, IndexDone, NewVersion};
-use tenfour_metadata::api::{
+use tenfour_metadata::restore::{ReplicaPlace, RestoreError, Source, State, Survivor, restore, resume};
+use tenfour_metadata_client::api::cluster::{BucketChange, ClusterDone, ObjectLock};
+use tenfour_metadata_client::api::index::{Conditions, IndexAnswer, IndexDone, NewVersion};
+use tenfour_metadata_client::api::{
     ClusterAnswer, ClusterCommand, ClusterQuery, IndexCommand, IndexQuery, IndexRefusal, Precondition,
 };
-use tenfour_metadata::backup::{Backup, Catalogue, Chain, Chains, Part};
-use tenfour_metadata::restore::{
-    InUse, ReplicaPlace, RestoreError, Source, State, Survivor, restore, resume,
-};
-use tenfour_metadata::{Export, Metadata, Reached};
+use tenfour_metadata_client::backup::{Backup, Catalogue, Chain, Chains, InUse, Part};
+use tenfour_metadata_client::{Export, Metadata, Reached};
 use tenfour_types::{
     Attributes, BucketName, HostPort, LeaseId, ObjectKey, Retention, RetentionMode, VersionId, VersionRef,
     Versioning,

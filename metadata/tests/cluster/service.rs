@@ -4,15 +4,15 @@ use crate::harness::{Cluster, NODE_DOWN_AFTER, PATIENCE, ROOT, Writer, key, read
 use futures::StreamExt;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
-use tenfour_metadata::api::cluster::{
+use tenfour_metadata_client::api::cluster::{
     BucketSettings, ClusterDone, CollectProgress, Heartbeat, ObjectLock, RepairProgress,
 };
-use tenfour_metadata::api::index::{IndexAnswer, IndexDone, StripeSelector};
-use tenfour_metadata::api::{
+use tenfour_metadata_client::api::index::{IndexAnswer, IndexDone, StripeSelector};
+use tenfour_metadata_client::api::{
     ClusterAnswer, ClusterCommand, ClusterQuery, ClusterRefusal, IndexQuery, IndexRefusal, ListEntry,
     ListRequest, Precondition,
 };
-use tenfour_metadata::{GroupStatus, Metadata, MetadataConfig, MetadataError};
+use tenfour_metadata_client::{GroupStatus, Metadata, MetadataConfig, MetadataError};
 use tenfour_placement::NodeState;
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{BucketName, ClusterId, ConfigVersion, ETag, NodeId, TargetId, Versioning};
@@ -131,7 +131,7 @@ async fn a_bucket_is_answered_when_every_group_has_its_fence() {
     let older = ConfigVersion(config.version.0 - 1);
     assert_eq!(since(older).await, ClusterAnswer::ConfigIsPaged);
     assert!(std::sync::Arc::ptr_eq(&metadata.refresh_config().await.unwrap(), &metadata.config()));
-    let query = tenfour_metadata::api::IndexQuery::IsEmpty { bucket: bucket.id };
+    let query = tenfour_metadata_client::api::IndexQuery::IsEmpty { bucket: bucket.id };
     for group in metadata.index_groups() {
         assert_eq!(metadata.query(group, query.clone()).await.unwrap().config, config.version);
     }

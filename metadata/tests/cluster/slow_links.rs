@@ -4,7 +4,7 @@ use crate::harness::{Cluster, PATIENCE, Writer, status_of};
 use crate::members::caught_up;
 use futures::StreamExt;
 use std::time::{Duration, Instant};
-use tenfour_metadata::api::{IndexCommand, Precondition};
+use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_types::Headers;
 
 const OBJECTS: u64 = 300;

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::cluster::{ClusterDone, SplitPhase, Splits};
-use tenfour_metadata::api::{ClusterAnswer, ClusterCommand, ClusterQuery, ListEntry, ListRequest};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::cluster::{ClusterDone, SplitPhase, Splits};
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterCommand, ClusterQuery, ListEntry, ListRequest};
 use tenfour_types::MetaGroupId;
 
 const WRITERS: u64 = 4;

@@ -7,7 +7,7 @@ use super::{CollectError, Worker};
 use crate::store::Held;
 use crate::stripe_table::before;
 use std::collections::{BTreeSet, HashMap};
-use tenfour_metadata::api::{IndexAnswer, IndexQuery};
+use tenfour_metadata_client::api::{IndexAnswer, IndexQuery};
 use tenfour_placement::ClusterMap;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{GroupId, Level, ShardIndex, StripeId, TargetId};

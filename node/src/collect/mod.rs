@@ -12,7 +12,7 @@
 //! It keeps no state but which incarnation of the metadata a target knows: after a restart it looks again. A round over all copies begins only when something has
 //! changed since the last one.
 //!
-//! [`StripeFate`]: tenfour_metadata::api::index::StripeFate
+//! [`StripeFate`]: tenfour_metadata_client::api::index::StripeFate
 
 mod misplaced;
 mod progress;
@@ -32,9 +32,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use sweep::Sweep;
-use tenfour_metadata::api::cluster::{CollectProgress, Founding};
-use tenfour_metadata::api::{IndexAnswer, IndexQuery};
-use tenfour_metadata::{Metadata, MetadataError};
+use tenfour_metadata_client::api::cluster::{CollectProgress, Founding};
+use tenfour_metadata_client::api::{IndexAnswer, IndexQuery};
+use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_rdma::Buffer;
 use tenfour_types::shard_service::ShardError;
 use tenfour_types::{Epoch, MetaGroupId, Scaled, TargetId};

@@ -1,7 +1,7 @@
 //! What garbage collection has done and what it knows of: for heartbeats, and so for `status`.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use tenfour_metadata::api::cluster::CollectProgress;
+use tenfour_metadata_client::api::cluster::CollectProgress;
 
 /// What one look at all copies of all targets came to.
 #[derive(Clone, Copy, Default, Debug)]

@@ -6,8 +6,8 @@
 use super::{CollectError, Worker};
 use crate::store::Held;
 use std::collections::BTreeMap;
-use tenfour_metadata::api::index::{FATES_MAX, StripeFate};
-use tenfour_metadata::api::{IndexAnswer, IndexQuery};
+use tenfour_metadata_client::api::index::{FATES_MAX, StripeFate};
+use tenfour_metadata_client::api::{IndexAnswer, IndexQuery};
 use tenfour_placement::ClusterMap;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{MetaGroupId, ShardIndex, StripeId, TargetId};

@@ -13,9 +13,9 @@ use crate::Targets;
 use crate::store::{MetadataIncarnation, Target};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tenfour_metadata::api::cluster::{ClusterDone, Founding};
-use tenfour_metadata::api::{ClusterAnswer, ClusterCommand, ClusterQuery};
-use tenfour_metadata::{Metadata, MetadataError};
+use tenfour_metadata_client::api::cluster::{ClusterDone, Founding};
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterCommand, ClusterQuery};
+use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{Epoch, MetaGroupId, TargetId};
 
 /// A target that served the cluster before, and that metadata has never heard of, since it started over. One that came after the backup that

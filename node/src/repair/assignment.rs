@@ -3,8 +3,8 @@
 use super::postponed::Failed;
 use crate::stripe_table::{Fallback, Rows};
 use std::collections::{BTreeMap, BTreeSet};
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::index::StripeSelector;
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_placement::{ClusterMap, NodeState, Slot};
 use tenfour_types::{GroupId, ShardIndex, StripeRow, TargetId};
 

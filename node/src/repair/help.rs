@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_erasure::{Codec, block_sums};
-use tenfour_metadata::Metadata;
+use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::Buffer;
 use tenfour_types::level::COMPUTE_FOR_OTHERS;

@@ -3,7 +3,7 @@
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
-use tenfour_metadata::api::cluster::RepairProgress;
+use tenfour_metadata_client::api::cluster::RepairProgress;
 
 #[derive(Default)]
 pub(super) struct Counters {

@@ -14,9 +14,11 @@ use super::{RoundError, Worker};
 use crate::peer::ANSWER_DEADLINE;
 use crate::store::ShardKey;
 use std::collections::BTreeSet;
-use tenfour_metadata::api::cluster::ClusterStatus;
-use tenfour_metadata::api::index::{STRIPES_MAX, ShardAway};
-use tenfour_metadata::api::{ClusterAnswer, ClusterQuery, Envelope, IndexAnswer, IndexCommand, IndexQuery};
+use tenfour_metadata_client::api::cluster::ClusterStatus;
+use tenfour_metadata_client::api::index::{STRIPES_MAX, ShardAway};
+use tenfour_metadata_client::api::{
+    ClusterAnswer, ClusterQuery, Envelope, IndexAnswer, IndexCommand, IndexQuery,
+};
 use tenfour_placement::ClusterMap;
 use tenfour_types::level::INDEX_COMMANDS;
 use tenfour_types::record::RECORD_BYTES_MAX;

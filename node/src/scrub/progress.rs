@@ -3,7 +3,7 @@
 use super::state::{Phase, ScrubState};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use tenfour_metadata::api::cluster::ScrubProgress;
+use tenfour_metadata_client::api::cluster::ScrubProgress;
 use tenfour_types::TargetId;
 
 /// What was wrong with a shard.

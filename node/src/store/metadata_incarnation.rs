@@ -28,7 +28,7 @@ const GROUPS_MAX: usize = (BLOCK_BYTES - HEAD_BYTES - 8) / GROUP_BYTES;
 /// A state of the metadata service, as a target remembers it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MetadataIncarnation {
-    /// Its mark (`tenfour_metadata::api::cluster::Founding`).
+    /// Its mark (`tenfour_metadata_client::api::cluster::Founding`).
     pub mark: u128,
     /// The log index that each index group had applied: it never has a lower one again.
     pub applied: BTreeMap<MetaGroupId, u64>,

@@ -12,8 +12,8 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use tenfour_metadata::api::{Envelope, Fence, IndexCommand, Precondition, Watermark};
 use tenfour_metadata::server::bench::{INDEX_GROUP, IndexGroup};
+use tenfour_metadata_client::api::{Envelope, Fence, IndexCommand, Precondition, Watermark};
 use tenfour_types::limits::{KEY_SLOTS, TOTAL_SHARDS};
 use tenfour_types::{
     Body, BucketId, CommandId, ConfigVersion, Digest, ETag, Epoch, Extent, GroupId, Headers, LeaseId,

@@ -9,9 +9,9 @@ use crate::bench::processes::peak_kib;
 use anyhow::{Result, bail, ensure};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use tenfour_metadata::api::index::{STRIPES_MAX, StripeSelector, VersionsRequest};
-use tenfour_metadata::api::{IndexAnswer, IndexQuery, ListRequest};
 use tenfour_metadata::server::bench::{Asked, IndexGroup};
+use tenfour_metadata_client::api::index::{STRIPES_MAX, StripeSelector, VersionsRequest};
+use tenfour_metadata_client::api::{IndexAnswer, IndexQuery, ListRequest};
 use tenfour_types::GroupId;
 use tenfour_types::limits::LIST_KEYS_MAX;
 

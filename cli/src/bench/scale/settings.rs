@@ -14,12 +14,13 @@ use std::time::{Duration, Instant};
 use tenfour_access::directory::{self, Entity, Holder};
 use tenfour_gateway::ops::requester::{POLICY, Requester, directory};
 use tenfour_gateway::transfer::Authorise as _;
-use tenfour_metadata::api::cluster::{BucketChange, BucketSettings, IdentityChange};
-use tenfour_metadata::api::{ClusterCommand, Config, User};
-use tenfour_metadata::backup::{Backup, Catalogue, Chain, Part};
-use tenfour_metadata::restore::{InUse, ReplicaPlace, Source, State, restore};
+use tenfour_metadata::restore::{ReplicaPlace, Source, State, restore};
 use tenfour_metadata::server::bench::{ClusterGroup, IndexGroup};
-use tenfour_metadata::{Metadata, MetadataConfig, MetadataServer, MetadataServerConfig};
+use tenfour_metadata::{MetadataServer, MetadataServerConfig};
+use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, IdentityChange};
+use tenfour_metadata_client::api::{ClusterCommand, Config, User};
+use tenfour_metadata_client::backup::{Backup, Catalogue, Chain, InUse, Part};
+use tenfour_metadata_client::{Metadata, MetadataConfig};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{BucketName, ClusterId, Scaled};
 

@@ -9,8 +9,8 @@ use tenfour_gateway::ops::dates::iso_date;
 use tenfour_gateway::ops::refusal::Refusal;
 use tenfour_gateway::ops::requester::{Requester, directory, root};
 use tenfour_gateway::ops::{acls, buckets, now_ms};
-use tenfour_metadata::api::cluster::BucketSettings;
-use tenfour_metadata::api::{Bucket, BucketState, ClusterCommand, Config, User};
+use tenfour_metadata_client::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::{Bucket, BucketState, ClusterCommand, Config, User};
 use tenfour_rdma::Fabric;
 use tenfour_types::{BucketName, Versioning};
 

@@ -2,8 +2,8 @@
 
 use crate::connect::{ClusterArguments, connect};
 use anyhow::{Result, bail};
-use tenfour_metadata::api::cluster::{ClusterDone, Founding};
-use tenfour_metadata::api::{ClusterAnswer, ClusterCommand, ClusterQuery};
+use tenfour_metadata_client::api::cluster::{ClusterDone, Founding};
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterCommand, ClusterQuery};
 
 /// Subcommands of `tenfour admin collect`.
 #[derive(clap::Subcommand, Clone, Debug)]

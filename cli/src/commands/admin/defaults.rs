@@ -5,9 +5,8 @@ use crate::table;
 use anyhow::{Result, bail};
 use tenfour_access::acl_request::Ownership;
 use tenfour_access::bucket_defaults::{BucketDefaults, DOCUMENT};
-use tenfour_metadata::api::ClusterCommand;
-use tenfour_metadata::api::ClusterRefusal;
-use tenfour_metadata::api::cluster::IdentityChange;
+use tenfour_metadata_client::api::cluster::IdentityChange;
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal};
 
 /// Somebody else may change users or policies at the same moment, so often.
 const TRIES: usize = 10;

@@ -10,7 +10,7 @@ use tenfour_gateway::encrypt::{Progress, Scope};
 use tenfour_gateway::ops::OpError;
 use tenfour_gateway::ops::requester::{Requester, root};
 use tenfour_gateway::{Gateway, GatewayConfig};
-use tenfour_metadata::api::index::VersionEntry;
+use tenfour_metadata_client::api::index::VersionEntry;
 use tenfour_rdma::Fabric;
 use tenfour_types::BucketName;
 

@@ -11,7 +11,7 @@ use crate::report::gateways::{GatewayLease, leases};
 use crate::table;
 use crate::units::passed;
 use anyhow::{Result, bail};
-use tenfour_metadata::api::ClusterCommand;
+use tenfour_metadata_client::api::ClusterCommand;
 
 /// Subcommands of `tenfour admin gateway`.
 #[derive(clap::Subcommand, Clone, Debug)]

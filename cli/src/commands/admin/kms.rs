@@ -16,7 +16,7 @@ use tenfour_gateway::keys::keyring::{DEFAULT_KEY, Documents, KeyState, Keyring, 
 use tenfour_gateway::keys::master::MasterKey;
 use tenfour_gateway::keys::service::Services;
 use tenfour_gateway::keys::{KeyError, KeysConfig, now_s};
-use tenfour_metadata::Metadata;
+use tenfour_metadata_client::Metadata;
 
 /// As long as Amazon's.
 const WAIT_DEFAULT: Period = Period(Duration::from_hours(30 * 24));

@@ -46,8 +46,8 @@ use level::LevelArguments;
 use move_group::MoveArguments;
 use restore::RestoreArguments;
 use split_group::SplitArguments;
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::ClusterCommand;
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_rdma::Fabric;
 
 /// Subcommands of `tenfour admin`.

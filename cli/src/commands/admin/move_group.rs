@@ -7,9 +7,9 @@ use crate::table;
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tenfour_metadata::api::ClusterCommand;
-use tenfour_metadata::api::cluster::Locations;
-use tenfour_metadata::{Metadata, MetadataStatus};
+use tenfour_metadata_client::api::ClusterCommand;
+use tenfour_metadata_client::api::cluster::Locations;
+use tenfour_metadata_client::{Metadata, MetadataStatus};
 use tenfour_types::{MetaGroupId, Scaled};
 
 const LOOK_EVERY: Duration = Duration::from_millis(300);
@@ -94,7 +94,7 @@ fn numbers(replicas: &[u64]) -> String {
 }
 
 fn show(status: &MetadataStatus, locations: Option<&Locations>) {
-    let row = |view: &tenfour_metadata::GroupStatus| {
+    let row = |view: &tenfour_metadata_client::GroupStatus| {
         let leader = status.leader(view.group).map_or("NONE".to_owned(), |leader| leader.to_string());
         vec![view.group.0.to_string(), leader, numbers(&view.voters), numbers(&view.learners)]
     };
@@ -157,8 +157,8 @@ fn away(status: &MetadataStatus, replica: u64) -> Option<(MetaGroupId, u64)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata::api::cluster::Location;
-    use tenfour_metadata::{GroupStatus, ReplicaStatus};
+    use tenfour_metadata_client::api::cluster::Location;
+    use tenfour_metadata_client::{GroupStatus, ReplicaStatus};
 
     fn status(groups: &[&[u64]]) -> MetadataStatus {
         let view = |(group, voters): (u16, &&[u64])| GroupStatus {

@@ -10,10 +10,10 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_gateway::ops::requester::directory;
-use tenfour_metadata::api::cluster::{BucketChange, IdentityChange, Quota};
-use tenfour_metadata::api::index::Usage;
-use tenfour_metadata::api::{Bucket, ClusterCommand, ClusterRefusal, Config};
-use tenfour_metadata::{Metadata, Room};
+use tenfour_metadata_client::api::cluster::{BucketChange, IdentityChange, Quota};
+use tenfour_metadata_client::api::index::Usage;
+use tenfour_metadata_client::api::{Bucket, ClusterCommand, ClusterRefusal, Config};
+use tenfour_metadata_client::{Metadata, Room};
 use tenfour_types::{BucketName, Scaled};
 use tokio::time::{Instant, sleep};
 

@@ -4,9 +4,9 @@ use super::change;
 use crate::report::rebalancing::RemainingMoves;
 use crate::units::ByteSize;
 use anyhow::{Result, bail};
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::cluster::Pace;
-use tenfour_metadata::api::{ClusterAnswer, ClusterCommand, ClusterQuery};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::cluster::Pace;
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterCommand, ClusterQuery};
 
 /// Changes the pace, if that is wanted, and shows it.
 pub(super) async fn set_pace(

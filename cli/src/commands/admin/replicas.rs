@@ -7,7 +7,7 @@ use super::move_group;
 use crate::connect::{ClusterArguments, connect};
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeSet;
-use tenfour_metadata::{Metadata, MetadataError, MetadataStatus};
+use tenfour_metadata_client::{Metadata, MetadataError, MetadataStatus};
 use tenfour_types::{HostPort, Level, MetaGroupId};
 
 /// Subcommands of `tenfour admin replica`.
@@ -194,7 +194,7 @@ fn survives_without(status: &MetadataStatus, replica: u64) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata::{GroupStatus, ReplicaStatus};
+    use tenfour_metadata_client::{GroupStatus, ReplicaStatus};
 
     fn status(there: &[u64], voters: &[u64]) -> MetadataStatus {
         let group = GroupStatus {

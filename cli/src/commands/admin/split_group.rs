@@ -7,9 +7,9 @@ use crate::table;
 use anyhow::{Result, bail};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::ClusterCommand;
-use tenfour_metadata::api::cluster::{ClusterDone, Splits};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::ClusterCommand;
+use tenfour_metadata_client::api::cluster::{ClusterDone, Splits};
 use tenfour_types::{MetaGroupId, Scaled};
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);

@@ -7,7 +7,7 @@ use crate::table;
 use crate::units::{Period, age, now_ms, passed};
 use anyhow::{Context, Result, bail};
 use std::time::Duration;
-use tenfour_metadata::JoinToken;
+use tenfour_metadata_client::JoinToken;
 
 const LASTS_DEFAULT: Period = Period(Duration::from_hours(1));
 /// Of an id, as it is shown.

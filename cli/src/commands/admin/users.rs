@@ -14,9 +14,9 @@ use tenfour_access::directory::{Changes, printable};
 use tenfour_gateway::ops::dates::iso_date;
 use tenfour_gateway::ops::key_uses;
 use tenfour_gateway::ops::requester::directory;
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::cluster::IdentityChange;
-use tenfour_metadata::api::{ClusterCommand, ClusterRefusal, Config, User};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::cluster::IdentityChange;
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal, Config, User};
 use tenfour_types::level::CLUSTER_COMMANDS;
 use tenfour_types::{MetaGroupId, ObjectKey};
 

@@ -17,8 +17,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
-use tenfour_metadata::api::{ClusterAnswer, ClusterQuery};
-use tenfour_metadata::{JoinToken, Metadata, MetadataConfig, ask_to_join};
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery};
+use tenfour_metadata_client::{JoinToken, Metadata, MetadataConfig, ask_to_join};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{HostPort, is_host_name};
 

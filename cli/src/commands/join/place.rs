@@ -5,7 +5,7 @@ use crate::joining::hosts;
 use crate::units::ByteSize;
 use anyhow::{Context, Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
 use tenfour_types::HostPort;
 use toml::{Table, Value};
 
@@ -211,7 +211,7 @@ mod tests {
     use crate::config::{MetaFile, NodeFile};
     use crate::joining::host;
     use std::sync::Arc;
-    use tenfour_metadata::api::cluster::Identities;
+    use tenfour_metadata_client::api::cluster::Identities;
 
     const BASE: &str = "[cluster]\nid = '5f'\nkey_file = 'key'\n[meta]\nfolder = '/meta'\n\
                         [node]\ndisks = ['/mnt/disk-{1...2}']\ncapacity = '1TiB'\n\

@@ -3,8 +3,8 @@
 use anyhow::{Result, bail};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use tenfour_metadata::api::{ClusterAnswer, ClusterQuery};
-use tenfour_metadata::{Metadata, MetadataError};
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery};
+use tenfour_metadata_client::{Metadata, MetadataError};
 
 /// Disks from this number on are numbered by the cluster.
 const FIRST_GIVEN: u32 = 1_000_000;

@@ -14,7 +14,7 @@ use anyhow::{Result, bail};
 use rates::{Rates, Sample};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tenfour_metadata::Metadata;
+use tenfour_metadata_client::Metadata;
 use tokio::time::{Instant, sleep};
 
 /// Nodes tell of their disks twice a second.

@@ -41,7 +41,7 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use tenfour_gateway::http::TlsFiles;
-use tenfour_metadata::folder::create_private;
+use tenfour_metadata_client::folder::create_private;
 use tenfour_rdma::{Fabric, Provider};
 use tenfour_types::HostPort;
 

@@ -10,7 +10,7 @@ use crate::transfer::{
 };
 use std::time::Duration;
 use tenfour_access::ACCOUNT;
-use tenfour_metadata::api::{Bucket, Config, Precondition};
+use tenfour_metadata_client::api::{Bucket, Config, Precondition};
 use tenfour_types::{BucketName, Headers, ObjectKey};
 use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;

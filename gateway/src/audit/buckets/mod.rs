@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use tenfour_metadata::api::Config;
-use tenfour_metadata::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::Config;
+use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::BucketName;
 use tokio::sync::Notify;
 

@@ -10,7 +10,7 @@ use s3s::S3ErrorCode;
 use s3s::dto::{CORSConfiguration, CORSRule};
 use s3s::xml::{Deserialize as _, Deserializer};
 use std::sync::Arc;
-use tenfour_metadata::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::cluster::BucketSettings;
 
 /// Its name among the documents of a bucket.
 pub const DOCUMENT: &str = "cors";

@@ -12,7 +12,7 @@ use crate::sessions;
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::{S3ErrorCode, S3Result};
 use std::sync::Arc;
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
 
 /// Gives the S3 library the secret keys of users.
 pub struct Users<B> {

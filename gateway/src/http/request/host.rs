@@ -19,7 +19,7 @@ use s3s::route::S3Route;
 use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{Body, S3ErrorCode, S3Request, S3Response, S3Result};
 use std::net::IpAddr;
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
 use tenfour_types::BucketName;
 use thiserror::Error;
 
@@ -284,7 +284,7 @@ impl<B: Backend> S3Route for Buckets<B> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata::api::{Bucket, BucketState};
+    use tenfour_metadata_client::api::{Bucket, BucketState};
     use tenfour_types::BucketId;
 
     #[test]

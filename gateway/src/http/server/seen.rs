@@ -16,7 +16,7 @@ use s3s::HttpResponse;
 use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::time::Instant;
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
 use tokio_rustls::rustls::ServerConnection;
 
 /// What stands in place of a secret.

@@ -14,7 +14,7 @@ use hyper::http::request::Parts;
 use s3s::HttpResponse;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
 use tenfour_types::BucketName;
 
 /// Paths of the gateway itself, which are no objects.

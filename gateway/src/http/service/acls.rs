@@ -18,8 +18,8 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_access::Acl;
 use tenfour_access::acl::{Grant, Grantee, Permission};
 use tenfour_access::acl_request::{AclError, Asked, grantee};
-use tenfour_metadata::api::cluster::BucketChange;
-use tenfour_metadata::api::index::AttributeChange;
+use tenfour_metadata_client::api::cluster::BucketChange;
+use tenfour_metadata_client::api::index::AttributeChange;
 use tenfour_types::Headers;
 
 impl<B: Backend> Operations<B> {

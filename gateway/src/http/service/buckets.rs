@@ -22,8 +22,8 @@ use s3s::dto::{
     ListBucketsInput, ListBucketsOutput,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_metadata::api::cluster::{BucketSettings, ObjectLock};
-use tenfour_metadata::api::{BucketState, ClusterRefusal};
+use tenfour_metadata_client::api::cluster::{BucketSettings, ObjectLock};
+use tenfour_metadata_client::api::{BucketState, ClusterRefusal};
 use tenfour_types::Versioning;
 
 /// The region that is not named in a LocationConstraint.
@@ -83,7 +83,7 @@ impl<B: Backend> Operations<B> {
         let more = shown.len() > most;
         shown.truncate(most);
         let continuation_token = if more { shown.last().map(|bucket| bucket.name.to_string()) } else { None };
-        let entry = |bucket: tenfour_metadata::api::Bucket| Bucket {
+        let entry = |bucket: tenfour_metadata_client::api::Bucket| Bucket {
             name: Some(bucket.name.to_string()),
             creation_date: Some(timestamp(bucket.created_ms)),
             bucket_region: Some(self.region.to_string()),

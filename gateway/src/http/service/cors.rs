@@ -10,7 +10,7 @@ use s3s::dto::{
     GetBucketCorsOutput, PutBucketCorsInput, PutBucketCorsOutput,
 };
 use s3s::{S3Request, S3Response, S3Result};
-use tenfour_metadata::api::cluster::BucketChange;
+use tenfour_metadata_client::api::cluster::BucketChange;
 
 /// Largest document (the S3 limit), bytes.
 const BYTES_MAX: usize = 64 << 10;

@@ -23,7 +23,7 @@ use s3s::dto::{
     ServerSideEncryptionByDefault, ServerSideEncryptionConfiguration, ServerSideEncryptionRule,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_metadata::api::cluster::BucketChange;
+use tenfour_metadata_client::api::cluster::BucketChange;
 
 /// Values of `<EncryptionType>`.
 const SSE_C: &str = "SSE-C";

@@ -28,8 +28,8 @@ use s3s::dto::{PostObjectInput, PostObjectOutput};
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use std::ops::RangeInclusive;
 use tenfour_access::acl_request::{CANNED, asks};
-use tenfour_metadata::api::Precondition;
-use tenfour_metadata::api::index::EventKind;
+use tenfour_metadata_client::api::Precondition;
+use tenfour_metadata_client::api::index::EventKind;
 
 impl<B: Backend> Operations<B> {
     /// The form is in the request's extensions, with its signature verified; s3s saw only [`form::placeholder`].

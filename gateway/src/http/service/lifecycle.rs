@@ -23,7 +23,7 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use std::sync::Arc;
-use tenfour_metadata::api::cluster::BucketChange;
+use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_types::{ObjectKey, VersionRef};
 
 const EXPIRATION: &str = "x-amz-expiration";

@@ -15,7 +15,7 @@ use s3s::dto::{
     ListPartsOutput, MultipartUpload, Object, ObjectStorageClass, Owner, Part, StorageClass,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_metadata::api::{ListEntry, ListPage, UploadView};
+use tenfour_metadata_client::api::{ListEntry, ListPage, UploadView};
 
 /// How keys are written in an answer.
 #[derive(Clone, Copy)]

@@ -14,8 +14,8 @@ use s3s::dto::{
     PutBucketLoggingInput, PutBucketLoggingOutput, SimplePrefix, TargetObjectKeyFormat,
 };
 use s3s::{S3Request, S3Response, S3Result};
-use tenfour_metadata::api::Config;
-use tenfour_metadata::api::cluster::BucketChange;
+use tenfour_metadata_client::api::Config;
+use tenfour_metadata_client::api::cluster::BucketChange;
 
 /// There has to be room for the time behind it.
 const PREFIX_BYTES_MAX: usize = 800;

@@ -15,7 +15,7 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use serde_json::json;
 use std::collections::BTreeSet;
-use tenfour_metadata::api::cluster::BucketChange;
+use tenfour_metadata_client::api::cluster::BucketChange;
 
 impl<B: Backend> Operations<B> {
     /// The answer of a bucket without one is empty.

@@ -26,8 +26,8 @@ use s3s::dto::{
     PutObjectInput, PutObjectOutput,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_metadata::api::Precondition;
-use tenfour_metadata::api::index::Conditions;
+use tenfour_metadata_client::api::Precondition;
+use tenfour_metadata_client::api::index::Conditions;
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{Attributes, Manifest};
 

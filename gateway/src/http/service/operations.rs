@@ -16,7 +16,7 @@ use hyper::body::Incoming;
 use s3s::dto::Owner;
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Result};
 use std::sync::Arc;
-use tenfour_metadata::api::Bucket;
+use tenfour_metadata_client::api::Bucket;
 use tenfour_types::ChecksumKind;
 use tokio::sync::{Semaphore, SemaphorePermit};
 

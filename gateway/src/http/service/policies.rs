@@ -13,7 +13,7 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_access::Policy;
-use tenfour_metadata::api::cluster::BucketChange;
+use tenfour_metadata_client::api::cluster::BucketChange;
 
 /// Longest policy of a bucket, bytes (the S3 limit).
 const POLICY_BYTES_MAX: usize = 20 << 10;

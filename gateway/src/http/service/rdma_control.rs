@@ -24,7 +24,7 @@ use s3s::validation::NameValidation;
 use s3s::{Body, S3ErrorCode, S3Request, S3Response, S3Result};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tenfour_metadata::api::Precondition;
+use tenfour_metadata_client::api::Precondition;
 use tenfour_types::rdma_token::HIPOBJ_RC_V2;
 use tenfour_types::rdma_token::control::{
     Connect, ControlError, Lookup, Op, Prepare, Ready, Words, session, speaks_hipobj,

@@ -17,8 +17,8 @@ use s3s::dto::{
     PutObjectRetentionInput, PutObjectRetentionOutput,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_metadata::api::cluster::{BucketChange, DefaultRetention, ObjectLock};
-use tenfour_metadata::api::index::AttributeChange;
+use tenfour_metadata_client::api::cluster::{BucketChange, DefaultRetention, ObjectLock};
+use tenfour_metadata_client::api::index::AttributeChange;
 use tenfour_types::{Attributes, Retention, RetentionMode};
 
 /// Longest default retention (the S3 limit).

@@ -13,7 +13,7 @@ use s3s::dto::{
 };
 use s3s::xml::{Deserialize, Deserializer, Serialize, Serializer};
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_metadata::api::cluster::BucketChange;
+use tenfour_metadata_client::api::cluster::BucketChange;
 
 const ACCELERATE: &str = "accelerate";
 const PAYMENT: &str = "requestPayment";

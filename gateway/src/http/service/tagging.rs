@@ -16,8 +16,8 @@ use s3s::dto::{
     Tagging,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_metadata::api::cluster::BucketChange;
-use tenfour_metadata::api::index::AttributeChange;
+use tenfour_metadata_client::api::cluster::BucketChange;
+use tenfour_metadata_client::api::index::AttributeChange;
 
 /// The document with a bucket's tags.
 pub(super) const TAGGING: &str = "tagging";

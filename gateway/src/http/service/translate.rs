@@ -10,7 +10,7 @@ use hyper::HeaderMap;
 use hyper::header::{self, HeaderName};
 use s3s::S3ErrorCode;
 use s3s::dto::{self, ETagCondition, Range, Timestamp, TimestampFormat};
-use tenfour_metadata::api::Precondition;
+use tenfour_metadata_client::api::Precondition;
 use tenfour_types::{Checksum, ChecksumKind, ETag, ObjectKey, UploadId, VersionRef};
 use time::OffsetDateTime;
 

@@ -27,7 +27,7 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use std::time::Duration;
-use tenfour_metadata::api::UploadView;
+use tenfour_metadata_client::api::UploadView;
 use tenfour_types::{Attributes, Manifest, ObjectKey, Scaled, UploadId, VersionRef};
 
 /// A completion that takes longer than this is answered at once with a body that is kept alive until it is done; its error,

@@ -14,8 +14,8 @@ use s3s::dto::{
     PutBucketVersioningOutput,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_metadata::api::cluster::BucketChange;
-use tenfour_metadata::api::index::{VersionEntry, VersionListEntry};
+use tenfour_metadata_client::api::cluster::BucketChange;
+use tenfour_metadata_client::api::index::{VersionEntry, VersionListEntry};
 use tenfour_types::{VersionId, Versioning};
 
 impl<B: Backend> Operations<B> {

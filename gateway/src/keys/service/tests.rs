@@ -19,7 +19,7 @@ use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
 use tenfour_types::Encryption;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;

@@ -2,8 +2,8 @@
 
 use crate::keys::Asked;
 use serde::{Deserialize, Serialize};
-use tenfour_metadata::api::Config;
-use tenfour_metadata::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::Config;
+use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::{BucketName, Level};
 
 /// The document of a bucket that says so.

@@ -5,7 +5,7 @@ use crate::ops::requester::{Requester, Wants};
 use crate::ops::{Backend, OpError};
 use crate::transfer::AccessError;
 use std::sync::Arc;
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
 use tenfour_types::Encryption;
 
 /// To store objects by a key.

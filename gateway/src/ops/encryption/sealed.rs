@@ -6,7 +6,7 @@ use crate::transfer::{AccessError, Asker, Authorise, Digested, Source, SourceErr
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_encryption::DataKey;
-use tenfour_metadata::api::{Bucket, Config};
+use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_types::{BucketName, Encryption, EncryptionKind};
 
 /// The bytes of a write, and the key that they are encrypted with.
@@ -115,8 +115,8 @@ mod tests {
     use super::*;
     use crate::ops::requester::Requester;
     use std::sync::Arc;
-    use tenfour_metadata::api::BucketState;
-    use tenfour_metadata::api::cluster::{BucketSettings, Identities};
+    use tenfour_metadata_client::api::BucketState;
+    use tenfour_metadata_client::api::cluster::{BucketSettings, Identities};
     use tenfour_types::BucketId;
 
     struct Anybody;

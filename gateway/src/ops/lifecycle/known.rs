@@ -4,7 +4,7 @@ use super::{DOCUMENT, Lifecycle};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tenfour_metadata::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::BucketId;
 
 /// Buckets whose rules are known at once.

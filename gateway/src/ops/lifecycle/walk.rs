@@ -2,7 +2,7 @@
 
 use super::{Lifecycle, Subject};
 use std::time::Duration;
-use tenfour_metadata::api::index::VersionEntry;
+use tenfour_metadata_client::api::index::VersionEntry;
 
 /// Something that has expired.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tenfour_access::Named;
-use tenfour_metadata::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::BucketName;
 use tenfour_types::bugs::{Bug, is_planted};
 

@@ -7,7 +7,7 @@ use crate::ops::actions::PUT_OBJECT;
 use crate::ops::facts;
 use tenfour_access::acl::Of;
 use tenfour_access::{ACCOUNT, Principal, Request, matching};
-use tenfour_metadata::api::{Bucket, Config};
+use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_types::{BucketName, ObjectKey};
 
 /// Whether a bucket accepts a log object from the service `logging.s3.amazonaws.com`.

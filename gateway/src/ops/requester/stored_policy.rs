@@ -4,7 +4,7 @@
 
 use tenfour_access::policy::PrincipalIds;
 use tenfour_access::{Policy, PolicyError};
-use tenfour_metadata::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::Level;
 
 /// The document with a bucket's policy.

@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use std::borrow::Cow;
 use std::sync::Arc;
 use tenfour_access::{ACCOUNT, Context, Decision, Identity, PrincipalKind, Rules, condition_keys};
-use tenfour_metadata::api::cluster::BucketSettings;
-use tenfour_metadata::api::index::EventKind;
-use tenfour_metadata::api::{Bucket, Config};
+use tenfour_metadata_client::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::index::EventKind;
+use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_types::{Attributes, BucketName};
 
 /// A request for a bucket, or for an object in it.

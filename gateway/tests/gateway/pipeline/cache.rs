@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_gateway::transfer::{OpenBucket, ReadError, Wanted};
 use tenfour_gateway::{Gateway, GatewayConfig};
-use tenfour_metadata::api::{IndexCommand, Precondition};
+use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_types::ObjectKey;
 
 async fn caching_gateway(cluster: &Cluster) -> Gateway {

@@ -12,7 +12,7 @@ use tenfour_gateway::transfer::{
     WriteError,
 };
 use tenfour_gateway::{Gateway, GatewayConfig};
-use tenfour_metadata::api::{IndexCommand, Precondition};
+use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tenfour_types::{
     Attributes, CommandId, ETag, Encryption, EncryptionKind, Headers, Manifest, ObjectKey, PartRef, UploadId,

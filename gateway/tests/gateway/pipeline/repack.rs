@@ -11,7 +11,7 @@ use tenfour_gateway::ops::encryption::{Encrypting, Sought, unlock};
 use tenfour_gateway::ops::requester::{Requester, Wants};
 use tenfour_gateway::transfer::{Destination, OpenBucket, Sink as _, Wanted};
 use tenfour_gateway::{Gateway, GatewayConfig};
-use tenfour_metadata::api::{IndexCommand, Precondition};
+use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_rdma::Provider;
 use tenfour_types::{BucketName, Headers, ObjectKey};
 use tokio::time::timeout;

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tenfour_gateway::Gateway;
 use tenfour_gateway::transfer::{Destination, OpenBucket, ReadError, SourceError, Wanted, WriteError};
-use tenfour_metadata::api::{IndexCommand, Precondition};
+use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_node::Node;
 use tenfour_rdma::Provider;
 use tenfour_types::ObjectKey;

@@ -4,7 +4,7 @@ use crate::support::harness::{Cluster, round_trip};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_gateway::Gateway;
-use tenfour_metadata::api::ClusterCommand;
+use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_placement::NodeState;
 use tenfour_types::{Epoch, NodeId};
 

@@ -8,7 +8,7 @@ use tenfour_gateway::transfer::{
     Destination, OpenBucket, ReadError, Sink as _, SourceError, Wanted, WriteError,
 };
 use tenfour_gateway::{EtagKind, Gateway, GatewayConfig};
-use tenfour_metadata::api::{IndexCommand, Precondition};
+use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_rdma::Provider;
 use tenfour_types::{CommandId, ETag, Headers, Manifest, ObjectKey, PartRef, UploadId};
 use tokio::task::JoinHandle;

@@ -12,9 +12,12 @@ use tenfour_gateway::transfer::{
     Wanted, WriteError,
 };
 use tenfour_gateway::{Gateway, GatewayConfig};
-use tenfour_metadata::api::cluster::Heartbeat;
-use tenfour_metadata::api::{Bucket, ClusterCommand, Config, IndexAnswer, IndexQuery, Precondition, User};
-use tenfour_metadata::{Metadata, MetadataConfig, MetadataServer, MetadataServerConfig};
+use tenfour_metadata::{MetadataServer, MetadataServerConfig};
+use tenfour_metadata_client::api::cluster::Heartbeat;
+use tenfour_metadata_client::api::{
+    Bucket, ClusterCommand, Config, IndexAnswer, IndexQuery, Precondition, User,
+};
+use tenfour_metadata_client::{Metadata, MetadataConfig};
 use tenfour_node::disk::{Faults, FaultyDisk};
 use tenfour_node::{Node, NodeConfig, TargetConfig};
 use tenfour_placement::ClusterMap;

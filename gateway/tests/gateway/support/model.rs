@@ -17,11 +17,11 @@ use tenfour_gateway::transfer::{
     Wanted, WriteError,
 };
 use tenfour_gateway::transport::Transports;
-use tenfour_metadata::api::cluster::{BucketChange, ClusterDone};
-use tenfour_metadata::api::index::{
+use tenfour_metadata_client::api::cluster::{BucketChange, ClusterDone};
+use tenfour_metadata_client::api::index::{
     AttributeChange, IndexDone, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
 };
-use tenfour_metadata::api::{
+use tenfour_metadata_client::api::{
     Bucket, BucketState, ClusterCommand, ClusterRefusal, Config, IndexAnswer, IndexCommand, IndexQuery,
     ListEntry, ListPage, ListRequest, Part, PartView, Precondition, UploadView, User,
 };

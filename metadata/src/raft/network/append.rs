@@ -7,13 +7,13 @@
 //! - large requests use a connection of their own, so that heartbeats, votes and reads do not queue behind them.
 
 use super::{CallError, Client, Late, Peer, fill, response};
-use crate::net::{Frame, Kind, LinkError, Pipe};
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::store::entry_bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::net::{Frame, Kind, LinkError, Pipe};
 use tenfour_types::Scaled;
 use tokio::task::JoinSet;
 

@@ -13,8 +13,6 @@
 use super::append::transfer_timeout;
 use super::transfers::TableCopy;
 use super::{CallError, Client, SnapshotBegin, fill};
-use crate::client::ReplicaStatus;
-use crate::net::{Kind, Link, Pipe, SNAPSHOTS_RESUME};
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::store::{ArchiveReader, LogStore, entry_bytes};
 use openraft::error::{Fatal, StreamingError, Unreachable};
@@ -23,6 +21,8 @@ use openraft::{AnyError, RaftLogReader, Snapshot, StorageIOError};
 use std::io;
 use std::pin::pin;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::client::ReplicaStatus;
+use tenfour_metadata_client::net::{Kind, Link, Pipe, SNAPSHOTS_RESUME};
 use tenfour_types::{Level, Scaled};
 use thiserror::Error;
 use tokio::sync::SemaphorePermit;

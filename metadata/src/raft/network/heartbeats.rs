@@ -23,7 +23,6 @@
 mod read_index;
 
 use super::{Late, Links, Shared, fill};
-use crate::net::{Frame, GROUP_HEARTBEATS, Kind, Link};
 use crate::raft::timing::RaftTiming;
 use crate::raft_types::{Raft, Replica, Vote};
 use openraft::metrics::RaftServerMetrics;
@@ -34,6 +33,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::net::{Frame, GROUP_HEARTBEATS, Kind, Link};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{HostPort, Level, Scaled};
 use tokio::sync::watch;

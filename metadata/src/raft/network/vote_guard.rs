@@ -8,7 +8,6 @@
 //! Neither helps if the only replicas that still have the entries are down when the rolled-back one starts.
 
 use super::{Shared, fill, response};
-use crate::net::Kind;
 use crate::raft::timing::RaftTiming;
 use crate::raft_types::{LogId, Raft, Replica, Vote};
 use futures::future::join_all;
@@ -16,6 +15,7 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::net::Kind;
 use tenfour_types::Scaled;
 
 /// For how many election timeouts after its start a replica defers to peers with more recent logs.

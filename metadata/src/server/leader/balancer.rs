@@ -5,15 +5,14 @@
 //! twice. It waits while the fences of the last change are on their way, and until half of what is on its way is whole;
 //! only targets that get little do not wait for that.
 
-use crate::api::ClusterCommand;
-use crate::api::cluster::Pace;
-use crate::api::index::SlotMove;
-use crate::raft_types::ClusterEnvelope;
 use crate::server::Core;
 use crate::server::repair_rate::RepairRate;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::cluster::Pace;
+use tenfour_metadata_client::api::index::SlotMove;
+use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope};
 use tenfour_placement::{ClusterMap, moves_aside, next_moves};
 use tenfour_types::{Level, Scaled};
 

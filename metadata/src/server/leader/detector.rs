@@ -14,8 +14,6 @@
 //! A gateway's lease holds back what was deleted since its last word. One that ends while its gateway sleeps is fenced like any other: what
 //! is committed under it later is refused, and the gateway takes another one.
 
-use crate::api::ClusterCommand;
-use crate::raft_types::ClusterEnvelope;
 use crate::server::Core;
 use crate::server::cluster::LastHeartbeat;
 use bytes::Bytes;
@@ -24,6 +22,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::iter;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope};
 use tenfour_placement::{ClusterMap, Node, NodeState, PlacementGroup, Slot, Target, TargetState};
 use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{LeaseId, Level, NodeId, Scaled, TargetId};
@@ -177,7 +176,7 @@ fn served(map: &ClusterMap, heard: &BTreeMap<NodeId, LastHeartbeat>) -> HashSet<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::cluster::{CollectProgress, DiskOut, RepairProgress, ScrubProgress};
+    use tenfour_metadata_client::api::cluster::{CollectProgress, DiskOut, RepairProgress, ScrubProgress};
     use tenfour_placement::{plan, rebalance};
     use tenfour_types::shard_service::TargetStatus;
 

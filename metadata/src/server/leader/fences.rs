@@ -3,14 +3,13 @@
 //! Every replica runs it, one task for each index group, and only the leader of group 0 acts. A fence that is sent twice, by
 //! an old leader and a new one, changes nothing the second time.
 
-use crate::api::{ClusterCommand, Envelope, IndexCommand};
-use crate::client::{Metadata, MetadataConfig};
-use crate::raft_types::ClusterEnvelope;
 use crate::server::Core;
 use crate::state::pending_fences;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
+use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope, Envelope, IndexCommand};
+use tenfour_metadata_client::client::{Metadata, MetadataConfig};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId};
 use tokio::task::JoinSet;
 

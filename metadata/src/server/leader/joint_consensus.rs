@@ -67,13 +67,13 @@ fn first_step(group: &Group) -> Option<(LogId, BTreeSet<u64>)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::ClusterCommand;
     use crate::raft::Failure;
-    use crate::raft_types::ClusterEnvelope;
     use crate::server::MetadataServer;
     use crate::server::testing::{PATIENCE, PAUSE, free_address, start};
     use futures::FutureExt;
     use openraft::ServerState;
+    use tenfour_metadata_client::api::ClusterCommand;
+    use tenfour_metadata_client::api::ClusterEnvelope;
     use tokio::time::{sleep, timeout};
 
     /// Takes the first step of the removal of whoever leads, and not the second. Returns it and the other one.

@@ -3,7 +3,6 @@
 //! That is the secondary index of the stripe table, and what buckets hold. The leader of a group sends the command that takes the next rows until all are
 //! done; a new leader goes on where the table says. Of a new cluster it is a few commands over an empty table.
 
-use crate::api::{Envelope, IndexCommand};
 use crate::raft::Group;
 use crate::server::Core;
 use crate::state::{are_stripes_listed, is_usage_counted};
@@ -11,6 +10,7 @@ use crate::table::{Table, TableError};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::{Envelope, IndexCommand};
 use tenfour_types::level::INDEX_COMMANDS;
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, Scaled};
 use tokio::task::JoinSet;

@@ -11,15 +11,14 @@
 //! Where all replicas start again while most nodes' clocks are ahead, the time jumps there, and stays until real time has caught up: what was retained for less is
 //! free, and lifecycle rules find objects older than they are. Clocks that were never set do no harm: what shows a time before this program existed counts as silent.
 
-use crate::api::ClusterCommand;
-use crate::api::cluster::{BucketSettings, Config};
-use crate::raft_types::ClusterEnvelope;
 use crate::server::Core;
 use crate::server::cluster::LastHeartbeat;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::cluster::{BucketSettings, Config};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope};
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_types::level::CLUSTER_COMMANDS;
 use tenfour_types::{LogLimiter, NodeId, Scaled};
@@ -171,7 +170,9 @@ fn limit(passed: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::cluster::{CollectProgress, Identities, ObjectLock, RepairProgress, ScrubProgress};
+    use tenfour_metadata_client::api::cluster::{
+        CollectProgress, Identities, ObjectLock, RepairProgress, ScrubProgress,
+    };
     use tenfour_placement::Node;
     use tenfour_types::{BucketId, Versioning};
 

@@ -7,13 +7,13 @@
 //! **When it may go.** By the word of the group's leader alone, asked while this replica takes nothing from peers: whatever it took before that as a member was
 //! sent before the question, so the leader would call it one. Nothing goes that a leader counts on.
 
-use crate::client::{Metadata, MetadataConfig, MetadataError};
 use crate::raft::Group;
 use crate::server::Core;
 use crate::server::cluster::View;
 use crate::server::splits::Founder;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::client::{Metadata, MetadataConfig, MetadataError};
 use tenfour_types::{LogLimiter, MetaGroupId, Scaled};
 use tokio::task::JoinSet;
 

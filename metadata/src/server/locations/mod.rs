@@ -11,11 +11,11 @@ mod stalled;
 pub(super) use host::run as host;
 pub(super) use mover::run as lead;
 
-use crate::api::cluster::INDEX_GROUPS_MAX;
-use crate::net::Kind;
 use crate::raft::Failure;
 use crate::server::Core;
 use rand::seq::IndexedRandom;
+use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
+use tenfour_metadata_client::net::Kind;
 use tenfour_types::MetaGroupId;
 
 /// The answer to who asks for a group that does not run here.

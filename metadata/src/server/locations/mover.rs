@@ -6,16 +6,15 @@
 
 use super::plan::{self, Step};
 use super::stalled::Stalled;
-use crate::api::ClusterCommand;
-use crate::api::cluster::{GroupMove, Locations};
-use crate::client::{GroupStatus, Metadata, MetadataConfig, MetadataError};
-use crate::raft_types::ClusterEnvelope;
 use crate::server::Core;
 use crate::server::cluster::View;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::cluster::{GroupMove, Locations};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope};
+use tenfour_metadata_client::client::{GroupStatus, Metadata, MetadataConfig, MetadataError};
 use tenfour_types::{HostPort, LogLimiter, MetaGroupId, Scaled};
 
 const LOOK_EVERY: Duration = Duration::from_millis(300);

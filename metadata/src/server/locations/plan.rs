@@ -1,8 +1,8 @@
 //! What is to be done next about where groups are.
 
-use crate::api::cluster::{GroupMove, Location};
-use crate::net::Members;
 use std::collections::{BTreeMap, BTreeSet};
+use tenfour_metadata_client::api::cluster::{GroupMove, Location};
+use tenfour_metadata_client::net::Members;
 use tenfour_types::MetaGroupId;
 
 /// The next step of a move.
@@ -53,11 +53,11 @@ pub(super) fn next(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::ClusterCommand;
     use crate::state::{apply_cluster, locations};
     use crate::table::MemoryTable;
     use rand::rngs::StdRng;
     use rand::{RngExt, SeedableRng};
+    use tenfour_metadata_client::api::ClusterCommand;
     use tenfour_types::ClusterId;
 
     /// What a leader of group 0 has asked for, which may happen long after it was replaced.

@@ -3,10 +3,10 @@
 //! A copy may take hours, and only the two replicas know how far it is. But whoever leads the group greets the new replica first, each time that it is asked to
 //! teach it, and refuses at once when that does not answer. So a move is judged by its refusals, and not by how long it takes.
 
-use crate::api::cluster::GroupMove;
-use crate::client::MetadataError;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::cluster::GroupMove;
+use tenfour_metadata_client::client::MetadataError;
 use tenfour_types::Scaled;
 
 /// A move is given up when every step was refused for so long.

@@ -5,7 +5,6 @@
 //! an earlier one. Who asks gets the number of the last fence with it, and so can tell whether the groups that it has frozen fit
 //! each other. An export ends with its connection, by a word of who asked for it, or when nobody has asked for more in a day.
 
-use crate::net::{Begun, ExportAt, ExportRequest};
 use crate::raft::{Failure, Tables};
 use crate::raft_types::SnapshotStream;
 use crate::server::Core;
@@ -16,6 +15,7 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tenfour_metadata_client::net::{Begun, ExportAt, ExportRequest};
 use tenfour_types::Scaled;
 use tokio::sync::mpsc;
 
@@ -173,11 +173,11 @@ impl Drop for Registration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::{Expect, Frame, Hello, Identity, Kind, Link, Pipe, Role};
     use crate::server::testing::{PATIENCE, PAUSE, free_address, start};
     use std::collections::BTreeMap;
     use std::io::ErrorKind;
     use std::time::Instant;
+    use tenfour_metadata_client::net::{Expect, Frame, Hello, Identity, Kind, Link, Pipe, Role};
     use tenfour_rdma::ClusterKey;
     use tenfour_types::ClusterId;
 

@@ -2,13 +2,13 @@
 //!
 //! What that is, and whether the token still counts, is for the process to say that runs this replica: it has the configuration and the keys.
 
-use crate::api::Config;
-use crate::client::{ConfigScope, Metadata, MetadataConfig};
-use crate::net::{Keys, Kind};
 use crate::raft::{Failure, put_done};
 use crate::server::Core;
 use std::sync::Arc;
 use std::time::Duration;
+use tenfour_metadata_client::api::Config;
+use tenfour_metadata_client::client::{ConfigScope, Metadata, MetadataConfig};
+use tenfour_metadata_client::net::{Keys, Kind};
 use tenfour_rdma::handshake::Session;
 use tenfour_types::Scaled;
 use tokio::net::TcpStream;

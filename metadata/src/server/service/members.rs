@@ -3,7 +3,6 @@
 //! One change at a time, asked of the group's leader, who alone knows the members of now. A learner has to be empty and new: an id is never used
 //! twice. A replica that lost its store comes as such a one, and the member that it was leaves in the same change in which it becomes a voter.
 
-use crate::net::{Members, MembersAt, MembersRequest};
 use crate::raft::{Failure, Group};
 use crate::raft_types::{LogId, Replica};
 use crate::server::Core;
@@ -15,6 +14,7 @@ use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::net::{Members, MembersAt, MembersRequest};
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -361,10 +361,10 @@ async fn greet(core: &Core, id: u64, address: &HostPort) -> Result<Replica, Stri
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::ClusterCommand;
-    use crate::client::{Metadata, MetadataConfig};
     use crate::server::testing::{PATIENCE, PAUSE, free_address, start};
     use std::net::SocketAddr;
+    use tenfour_metadata_client::api::ClusterCommand;
+    use tenfour_metadata_client::client::{Metadata, MetadataConfig};
     use tokio::time::{sleep, timeout};
 
     #[test]

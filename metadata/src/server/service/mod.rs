@@ -10,12 +10,7 @@ pub(super) mod peers;
 mod quota;
 mod request;
 
-use crate::api::cluster::{CollectProgress, Heartbeat, HeartbeatAnswer, RepairProgress, ScrubProgress};
-use crate::api::{ClusterCommand, ClusterQuery, ClusterRefusal, ClusterReply, IndexQuery, ReadAt};
-use crate::client::status::{GroupStatus, ReplicaStatus};
-use crate::net::{ASKS_FIGURES, Frame, FrameReader, Hello, JoinToken, Keys, Kind, Outbox, Role};
 use crate::raft::{CommandReply, Failure, GroupHeartbeat, Question, ReadReply, ReplyTo};
-use crate::raft_types::ClusterEnvelope;
 use crate::server::cluster::LastHeartbeat;
 use crate::server::levels::Connected;
 use crate::server::{Core, greeting, locations};
@@ -23,6 +18,16 @@ use parking_lot::Mutex;
 use request::Request;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::cluster::{
+    CollectProgress, Heartbeat, HeartbeatAnswer, RepairProgress, ScrubProgress,
+};
+use tenfour_metadata_client::api::{
+    ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterRefusal, ClusterReply, IndexQuery, ReadAt,
+};
+use tenfour_metadata_client::client::status::{GroupStatus, ReplicaStatus};
+use tenfour_metadata_client::net::{
+    ASKS_FIGURES, Frame, FrameReader, Hello, JoinToken, Keys, Kind, Outbox, Role,
+};
 use tenfour_placement::NodeState;
 use tenfour_rdma::{Offer, UnauthenticatedPeer, UnauthenticatedPeers, handshake, prepare_stream};
 use tenfour_types::figures::ReplicaFigures;

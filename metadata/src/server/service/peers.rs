@@ -1,6 +1,5 @@
 //! What peers ask: entries and heartbeats, votes, whether they are followed, snapshots, and to begin a group.
 
-use crate::net::Kind;
 use crate::raft::{RESUMED_WITHIN, SnapshotBegin};
 use crate::raft_types::{Replica, SnapshotStream, Vote};
 use crate::server::service::request::Request;
@@ -11,6 +10,7 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::net::Kind;
 use tenfour_types::Scaled;
 use tokio::sync::Mutex;
 
@@ -219,13 +219,13 @@ pub(in crate::server) async fn initialise(asked: &Request) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::{Expect, Frame, Hello, Identity, Link, Pipe, Role};
     use crate::raft::Group;
     use crate::raft_types::{LogId, SnapshotMeta};
     use crate::server::MetadataServer;
     use crate::server::testing::{PATIENCE, PAUSE, free_address, start};
     use openraft::{CommittedLeaderId, RaftState};
     use std::net::SocketAddr;
+    use tenfour_metadata_client::net::{Expect, Frame, Hello, Identity, Link, Pipe, Role};
     use tenfour_rdma::ClusterKey;
     use tenfour_types::ClusterId;
     use tokio::sync::oneshot;

@@ -2,9 +2,9 @@
 //!
 //! The leader looks before it proposes a command, so replicas need not agree. What is under way meanwhile has the rest of the message.
 
-use crate::api::cluster::{BucketChange, BucketSettings, IdentityChange};
-use crate::api::{ClusterCommand, Config, User};
 use crate::server::Core;
+use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, IdentityChange};
+use tenfour_metadata_client::api::{ClusterCommand, Config, User};
 use tenfour_types::level::CONFIG_ENTRIES;
 use tenfour_types::limits::CONFIG_BYTES_MAX;
 
@@ -102,8 +102,8 @@ fn user_bytes(user: &User) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::cluster::{Bucket, BucketState, Identities};
     use std::sync::Arc;
+    use tenfour_metadata_client::api::cluster::{Bucket, BucketState, Identities};
     use tenfour_types::limits::{ACCESS_KEY_BYTES_MAX, MESSAGE_BYTES_MAX};
     use tenfour_types::{BucketId, BucketName};
 

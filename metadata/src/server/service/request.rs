@@ -1,10 +1,10 @@
 //! A request that is served by a task of its own, and its answer.
 
-use crate::net::{Frame, Outbox};
 use crate::raft::{Failure, put_done};
 use crate::server::Core;
 use serde::Serialize;
 use std::sync::Arc;
+use tenfour_metadata_client::net::{Frame, Outbox};
 
 /// A request that is served by a task.
 pub(in crate::server) struct Request {

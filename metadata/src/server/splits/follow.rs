@@ -3,9 +3,6 @@
 use super::copy::{CopyError, GroupCopy, Progress};
 use super::founder::{Founder, remove};
 use super::{FREE_BYTES_MIN, Needed};
-use crate::api::cluster::{Split, SplitPhase, Splits};
-use crate::api::{ClusterAnswer, ClusterCommand, ClusterQuery};
-use crate::client::{Metadata, MetadataConfig};
 use crate::raft::tables_folder;
 use crate::server::Core;
 use crate::server::cluster::View;
@@ -14,6 +11,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::cluster::{Split, SplitPhase, Splits};
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterCommand, ClusterQuery};
+use tenfour_metadata_client::client::{Metadata, MetadataConfig};
 use tenfour_types::{LogLimiter, MetaGroupId, Scaled};
 use tokio::task::{JoinSet, spawn_blocking};
 

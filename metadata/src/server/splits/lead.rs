@@ -2,9 +2,6 @@
 //! remove the rows of the other's keys. Whoever leads the group that is split sees to it, for the leader of group 0 need not have that group; a new leader goes on
 //! where the tables say. Groups that have grown too large are split by themselves.
 
-use crate::api::cluster::{INDEX_GROUPS_MAX, Split, SplitPhase};
-use crate::api::{ClusterCommand, Envelope, IndexCommand};
-use crate::client::{Metadata, MetadataConfig};
 use crate::server::Core;
 use crate::server::cluster::View;
 use crate::state::{
@@ -16,6 +13,9 @@ use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::cluster::{INDEX_GROUPS_MAX, Split, SplitPhase};
+use tenfour_metadata_client::api::{ClusterCommand, Envelope, IndexCommand};
+use tenfour_metadata_client::client::{Metadata, MetadataConfig};
 use tenfour_types::level::CLUSTER_COMMANDS;
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId, Scaled};
 

@@ -13,10 +13,10 @@ pub(super) use follow::run as follow;
 pub(super) use founder::Founder;
 pub(super) use lead::run as lead;
 
-use crate::api::cluster::SplitPhase;
 use crate::raft::Group;
 use crate::server::Core;
 use parking_lot::Mutex;
+use tenfour_metadata_client::api::cluster::SplitPhase;
 use tenfour_types::MetaGroupId;
 
 /// A copy is made and kept only while the replica's disk has so much left, bytes.

@@ -4,9 +4,6 @@
 //! that does not answer might. And it is begun once (`founded`). The members' incarnations are part of the first entry of every group, so
 //! a replica whose store is lost later can never be taken for the member that it was. The first leaders are spread over the replicas.
 
-use crate::api::ClusterCommand;
-use crate::client::{Metadata, MetadataConfig};
-use crate::net::{Kind, LinkError};
 use crate::raft_types::Replica;
 use crate::server::greeting::{ASK_AGAIN, GREET_TIMEOUT, greet};
 use crate::server::start::error::StartError;
@@ -16,6 +13,9 @@ use crate::server::{Core, MetadataServerConfig, levels};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::ClusterCommand;
+use tenfour_metadata_client::client::{Metadata, MetadataConfig};
+use tenfour_metadata_client::net::{Kind, LinkError};
 use tenfour_types::{CommandId, LeaseId, Level, Scaled};
 use tokio::task::JoinSet;
 

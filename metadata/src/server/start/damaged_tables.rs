@@ -4,7 +4,6 @@
 //! stops, so that others lead, and takes the group's tables from its leader before it starts again. Its votes and its log are whole, so it stays who it
 //! is. Whatever the leader gives is committed, and no older than what this replica has let go of its log.
 
-use crate::client::{Export, Metadata, MetadataConfig};
 use crate::raft::tables_folder;
 use crate::raft_types::SnapshotStream;
 use crate::server::start::error::WITHOUT_OTHERS;
@@ -16,6 +15,7 @@ use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::client::{Export, Metadata, MetadataConfig};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{ClusterId, HostPort, LogLimiter, MetaGroupId, Scaled};
 use tokio::sync::mpsc;

@@ -37,7 +37,7 @@ impl ReplicaFolder {
         wanted: Identity,
         damaged_kept: &BTreeSet<MetaGroupId>,
     ) -> Result<Self, StartError> {
-        crate::folder::create(folder)?;
+        tenfour_metadata_client::folder::create(folder)?;
         let log_folder = folder.join("log");
         let known = Identity::read(folder, &wanted)?;
         if known.is_some() && !log_folder.join("db").exists() {

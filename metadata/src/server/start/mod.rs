@@ -10,9 +10,6 @@ mod rejoin;
 
 pub use error::StartError;
 
-use crate::api::ClusterQuery;
-use crate::api::cluster::INDEX_GROUPS_MAX;
-use crate::net::{Hello, Identity as Introduction, Role};
 use crate::raft::{AnswerCluster, Links, send_heartbeats};
 use crate::server::cluster::Cluster;
 use crate::server::groups::Groups;
@@ -36,6 +33,9 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Instant;
+use tenfour_metadata_client::api::ClusterQuery;
+use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
+use tenfour_metadata_client::net::{Hello, Identity as Introduction, Role};
 use tenfour_types::bugs::{self, RAFT_PANIC_FILE};
 use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
 use tenfour_types::{Level, MetaGroupId, Scaled};

@@ -7,7 +7,6 @@
 //! What was there is kept in the folder's `lost/`; of several times, the last. The folder also notes which replica of the configuration it is: the copy
 //! of a folder on another machine is a second life of whoever it was copied from, and must not vote.
 
-use crate::client::{GroupStatus, Metadata, MetadataConfig, MetadataError, MetadataStatus};
 use crate::server::cluster::View;
 use crate::server::start::error::StartError;
 use crate::server::start::past::{Past, has_past};
@@ -18,6 +17,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::client::{GroupStatus, Metadata, MetadataConfig, MetadataError, MetadataStatus};
 use tenfour_types::{MetaGroupId, Scaled};
 
 /// The folder in which what is left of a lost store is kept.
@@ -40,7 +40,9 @@ pub(in crate::server) async fn begin_anew(
     let id = unused_id(config).await?;
     let folder = config.folder.clone();
     let setting_aside = move || {
-        set_aside(&folder).and_then(|()| note(&folder, configured)).map_err(crate::folder::of(&folder))
+        set_aside(&folder)
+            .and_then(|()| note(&folder, configured))
+            .map_err(tenfour_metadata_client::folder::of(&folder))
     };
     tokio::task::spawn_blocking(setting_aside).await.map_err(io::Error::other)??;
     tracing::warn!(was = config.id, id, "the store was lost: this replica joins again under another id");
@@ -203,7 +205,7 @@ pub(in crate::server) async fn take_place(core: Arc<Core>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::ReplicaStatus;
+    use tenfour_metadata_client::client::ReplicaStatus;
     use tenfour_types::MetaGroupId;
 
     #[test]

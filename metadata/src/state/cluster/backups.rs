@@ -4,14 +4,14 @@
 //! ones go together, up to the next full backup. Invariant: there is always one that can be restored, once there was.
 
 use super::Cluster;
-use crate::api::backup::{
-    BACKUPS_KEPT, BackupInfo, BackupSeries, Backups, FULL_KEPT_MAX, FULL_KEPT_MIN, FinishedBackup,
-    FullBackup, FullBackups,
-};
-use crate::api::cluster::{ClusterDone, ClusterRefusal, ClusterReply};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError, TableMut};
+use tenfour_metadata_client::api::backup::{
+    BACKUPS_KEPT, BackupInfo, BackupSeries, Backups, FULL_KEPT_MAX, FULL_KEPT_MIN, FinishedBackup,
+    FullBackup, FullBackups,
+};
+use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRefusal, ClusterReply};
 
 /// The backups as group 0 knows them.
 pub fn backups(table: &dyn Table) -> Result<Backups, TableError> {

@@ -6,15 +6,15 @@
 
 use super::owners::{self, Usage};
 use super::{Cluster, each, identities, settings, shares};
-use crate::api::cluster::{
-    Bucket, BucketChange, BucketSettings, BucketState, ClusterDone, ClusterRefusal, ClusterReply, ConfigKey,
-    Quota,
-};
-use crate::api::index::{Fence, Share};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
+use tenfour_metadata_client::api::cluster::{
+    Bucket, BucketChange, BucketSettings, BucketState, ClusterDone, ClusterRefusal, ClusterReply, ConfigKey,
+    Quota,
+};
+use tenfour_metadata_client::api::index::{Fence, Share};
 use tenfour_types::limits::BUCKETS_PER_USER_MAX;
 use tenfour_types::{BucketId, BucketName, MetaGroupId};
 

@@ -3,12 +3,12 @@
 use super::buckets::BucketRow;
 use super::entries::{TAGS, row_key};
 use super::{Counters, identities, number_of, splitting};
-use crate::api::cluster::{Config, ConfigBatch, ConfigEntry, ConfigKey, User};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use tenfour_metadata_client::api::cluster::{Config, ConfigBatch, ConfigEntry, ConfigKey, User};
 use tenfour_types::{BucketId, ConfigVersion};
 
 /// A batch ends with the first entry or version that reaches this size.

@@ -1,11 +1,11 @@
 //! Writes the rows that make up the config. From [`CONFIG_ENTRIES`] on, they are counted, and each version's keys are appended to a change log.
 
 use super::{Cluster, number_of};
-use crate::api::cluster::ConfigKey;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError};
 use serde::Serialize;
+use tenfour_metadata_client::api::cluster::ConfigKey;
 use tenfour_types::level::CONFIG_ENTRIES;
 use tenfour_types::limits::{CONFIG_ENTRIES_MAX, CONFIG_LOG_VERSIONS};
 

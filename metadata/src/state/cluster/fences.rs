@@ -1,11 +1,11 @@
 //! Fences on their way: kept until every index group has committed them.
 
 use super::{Cluster, Counters, number_of, splitting};
-use crate::api::cluster::{ClusterDone, ClusterReply};
-use crate::api::index::Fence;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError, TableMut};
+use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterReply};
+use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::MetaGroupId;
 
 /// The fences that a group has not committed yet, in order, at most `most`: the driver commits each as

@@ -3,10 +3,10 @@
 //! Invariant: a mark is replaced only by whoever names it, so of several that come together one is taken, and all are told which.
 
 use super::Cluster;
-use crate::api::cluster::{ClusterDone, ClusterReply, Founding};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
+use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterReply, Founding};
 
 pub(super) fn load(table: &dyn Table) -> Result<Option<Founding>, TableError> {
     rows::get(table, Space::State, &keys::state(tag::FOUNDING))

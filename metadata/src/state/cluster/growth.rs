@@ -6,11 +6,11 @@
 
 use super::Cluster;
 use super::map::{load, publish};
-use crate::api::cluster::{ClusterDone, ClusterRefusal, ClusterReply, Pace};
-use crate::api::index::{Fence, SlotMove};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError};
+use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRefusal, ClusterReply, Pace};
+use tenfour_metadata_client::api::index::{Fence, SlotMove};
 use tenfour_placement::{ClusterMap, NodeState, TargetState, succeed};
 use tenfour_types::{Epoch, NodeId, TargetId};
 

@@ -1,12 +1,12 @@
 //! IAM's documents: a row for each, and the number of their last change.
 
 use super::{Cluster, settings};
-use crate::api::cluster::{
-    ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, IDENTITY_BYTES_MAX, IdentityChange, Quota,
-};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
+use tenfour_metadata_client::api::cluster::{
+    ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, IDENTITY_BYTES_MAX, IdentityChange, Quota,
+};
 
 /// The number of the last change; 0 as long as there was none.
 pub(super) fn revision(table: &dyn Table) -> Result<u64, TableError> {

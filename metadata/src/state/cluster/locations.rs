@@ -4,11 +4,11 @@
 //! there is no row, and every replica has every group.
 
 use super::Cluster;
-use crate::api::cluster::{ClusterDone, ClusterReply, GroupMove, Location, Locations};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use std::collections::BTreeSet;
+use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterReply, GroupMove, Location, Locations};
 use tenfour_types::MetaGroupId;
 
 /// Where the index groups are; `None`: on every replica.

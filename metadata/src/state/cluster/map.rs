@@ -6,11 +6,11 @@
 //! replicas of that level do: all have to make the same map.
 
 use super::{Cluster, cluster_level};
-use crate::api::cluster::{ClusterDone, ClusterRefusal, ClusterReply};
-use crate::api::index::{Fence, MOVES_MAX, SlotMove};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
+use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRefusal, ClusterReply};
+use tenfour_metadata_client::api::index::{Fence, MOVES_MAX, SlotMove};
 use tenfour_placement::{
     ClusterMap, PlacementGroup, default_group_count, diff, group_count_max, plan, rebalance, refill,
 };

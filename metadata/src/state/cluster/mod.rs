@@ -29,19 +29,19 @@ pub use config::{cluster_config, cluster_config_after, config_page, config_slots
 pub use fences::{pending_fences, resume_fences};
 pub use growth::{pace, removed_numbers, was_removed};
 pub use locations::locations;
-pub use restored::{InUse, restored};
+pub use restored::restored;
 pub use splitting::splits;
 
 use super::keys::{self, tag};
 use super::rows;
-use crate::api::cluster::{
-    BucketSettings, ClusterCommand, ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, Founding, User,
-};
-use crate::api::index::Fence;
 use crate::table::{Scan, Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use tenfour_metadata_client::api::cluster::{
+    BucketSettings, ClusterCommand, ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, Founding, User,
+};
+use tenfour_metadata_client::api::index::Fence;
 use tenfour_placement::ClusterMap;
 use tenfour_types::limits::KEY_SLOTS;
 use tenfour_types::{ClusterId, CommandId, ConfigVersion, LeaseId, Level, MetaGroupId};

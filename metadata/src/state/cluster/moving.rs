@@ -2,8 +2,8 @@
 
 use super::locations::{locations, save};
 use super::{Cluster, splitting};
-use crate::api::cluster::{ClusterRefusal, ClusterReply, GroupMove, Location};
 use crate::table::TableError;
+use tenfour_metadata_client::api::cluster::{ClusterRefusal, ClusterReply, GroupMove, Location};
 use tenfour_types::MetaGroupId;
 
 /// Begins to move a group.

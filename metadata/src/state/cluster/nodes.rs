@@ -2,8 +2,8 @@
 
 use super::map::{in_steps, load, publish, rows_after};
 use super::{Cluster, growth, replaced};
-use crate::api::cluster::{ClusterRefusal, ClusterReply};
 use crate::table::TableError;
+use tenfour_metadata_client::api::cluster::{ClusterRefusal, ClusterReply};
 use tenfour_placement::{Node, NodeState, Target, TargetState, recall};
 use tenfour_types::{NodeId, TargetId};
 

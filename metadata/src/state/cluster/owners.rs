@@ -1,11 +1,11 @@
 //! What each owner's buckets use of its limits. Kept from [`CONFIG_ENTRIES`](tenfour_types::level::CONFIG_ENTRIES) on.
 
 use super::Cluster;
-use crate::api::cluster::{BucketSettings, ClusterRefusal, User};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
+use tenfour_metadata_client::api::cluster::{BucketSettings, ClusterRefusal, User};
 use tenfour_types::limits::{BUCKET_ALLOWANCE_BYTES, OWNER_SETTINGS_BYTES_MAX, ROOT_SETTINGS_BYTES_MAX};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -4,10 +4,10 @@
 //! again to whoever asks for the same place, so that a node which dies in between wastes none.
 
 use super::{Cluster, each, map};
-use crate::api::cluster::{ClusterDone, ClusterRefusal, ClusterReply};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
+use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRefusal, ClusterReply};
 use tenfour_types::{NodeId, TargetId};
 
 /// Ids below this one are for operators to choose.

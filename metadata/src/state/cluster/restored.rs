@@ -5,11 +5,12 @@
 //! what anybody can have seen, and every lease ends: by ordinary fences, so that index groups learn of it as of anything else.
 
 use super::{Cluster, backups, each, last_scrub, locations, map, number_of, replaced, splitting};
-use crate::api::backup::BackupInfo;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, TableError, TableMut};
 use std::collections::BTreeSet;
+use tenfour_metadata_client::api::backup::BackupInfo;
+use tenfour_metadata_client::backup::InUse;
 use tenfour_types::{Epoch, LeaseId, NodeId, TargetId};
 
 /// Versions, epochs and buckets that can have been made since the backup, many times over.
@@ -21,17 +22,6 @@ const LEASE_GAP: u64 = 1 << 24;
 
 /// The same for backups, of which there is one every few minutes, and whose numbers people read.
 const BACKUP_GAP: u64 = 1000;
-
-/// What the disks say was in use.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct InUse {
-    /// The highest lease that any stripe was written under.
-    pub lease: LeaseId,
-    /// The highest number of a backup, whole or not.
-    pub backup: u64,
-    /// The targets that were found, and their nodes.
-    pub targets: Vec<(NodeId, TargetId)>,
-}
 
 /// Makes restored tables a state to go on from; `backup` is the one that they come from, and `None` when they are a replica's. `now_s`: seconds since
 /// 1970.
@@ -80,7 +70,7 @@ pub fn restored(
     name_successors(&mut cluster, &in_use.targets)?;
     let mut map = map::load(cluster.table)?;
     map.epoch = Epoch(far_above(map.epoch.0));
-    cluster.fence(&crate::api::index::Fence::Epoch(map.epoch))?;
+    cluster.fence(&tenfour_metadata_client::api::index::Fence::Epoch(map.epoch))?;
     rows::put(cluster.table, Space::State, keys::state(tag::MAP), &map)?;
     let counters = cluster.counters;
     counters.save(cluster.table)

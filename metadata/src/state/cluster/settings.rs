@@ -2,13 +2,13 @@
 
 use super::Cluster;
 use super::owners::{self, Usage};
-use crate::api::cluster::{
-    BucketChange, BucketSettings, ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, SETTING_BYTES_MAX,
-};
-use crate::api::index::Fence;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError};
+use tenfour_metadata_client::api::cluster::{
+    BucketChange, BucketSettings, ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, SETTING_BYTES_MAX,
+};
+use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::limits::{BUCKET_SETTINGS_BYTES_MAX, MESSAGE_BYTES_MAX};
 use tenfour_types::{BucketId, Versioning};
 

@@ -2,11 +2,11 @@
 //! by what was true before it.
 
 use super::{Cluster, splitting};
-use crate::api::cluster::{ClusterDone, ClusterRefusal, ClusterReply};
-use crate::api::index::{Fence, Share};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, TableError};
+use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRefusal, ClusterReply};
+use tenfour_metadata_client::api::index::{Fence, Share};
 use tenfour_types::{BucketId, MetaGroupId};
 
 /// Deals the quota of a bucket that is there out, if nobody else did since.

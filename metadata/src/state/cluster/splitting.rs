@@ -4,16 +4,16 @@
 //! group, by a fence that every group commits at its place among all others.
 
 use super::{Cluster, Identity, locations};
-use crate::api::cluster::{
-    ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, Grouping, INDEX_GROUPS_MAX, OBJECTS_MAX_DEFAULT,
-    Split, SplitPhase, Splits,
-};
-use crate::api::index::Fence;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use tenfour_metadata_client::api::cluster::{
+    ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, Grouping, INDEX_GROUPS_MAX, OBJECTS_MAX_DEFAULT,
+    Split, SplitPhase, Splits,
+};
+use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::{ConfigVersion, MetaGroupId};
 
 /// The division since the first split.

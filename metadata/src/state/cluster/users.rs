@@ -1,9 +1,11 @@
 //! Users, an access key each.
 
 use super::{Cluster, buckets, each, identities, owners};
-use crate::api::cluster::{ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, IDENTITY_BYTES_MAX, User};
 use crate::state::keys::{self, tag};
 use crate::table::{Space, TableError};
+use tenfour_metadata_client::api::cluster::{
+    ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, IDENTITY_BYTES_MAX, User,
+};
 use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
 
 impl Cluster<'_> {

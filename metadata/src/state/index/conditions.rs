@@ -1,7 +1,7 @@
 //! What must hold of the object that is there for a command to happen.
 
-use crate::api::index::{IndexRefusal, Precondition};
 use crate::state::rows::ManifestHead;
+use tenfour_metadata_client::api::index::{IndexRefusal, Precondition};
 
 /// Whether the object that is there, if there is one, is as a precondition wants it.
 pub(super) fn satisfies(

@@ -3,8 +3,8 @@
 //! Lifecycle and retention count from them. A gateway whose clock is behind would store what is old at once: so nothing is older than the time that
 //! the group knows. Where no bucket needs that, it knows none, and dates stay as they are.
 
-use crate::api::index::{IndexCommand, NewVersion};
 use std::borrow::Cow;
+use tenfour_metadata_client::api::index::{IndexCommand, NewVersion};
 use tenfour_types::Retention;
 
 /// The command with no date before this time.
@@ -64,7 +64,7 @@ mod tests {
             IndexCommand::PutVersion {
                 bucket: BucketId(1),
                 key: ObjectKey::new("k").unwrap(),
-                precondition: crate::api::index::Precondition::None,
+                precondition: tenfour_metadata_client::api::index::Precondition::None,
                 manifest: Manifest {
                     version: CommandId { lease: LeaseId(1), sequence: 1 },
                     size: 0,

@@ -6,10 +6,10 @@
 use super::query::part_row;
 use super::versions::{self, Found};
 use super::{Group, check_place, malformed, refuse, stripes};
-use crate::api::index::{EncryptedCopy, IndexDone, IndexRefusal, IndexReply, Part};
 use crate::state::keys;
 use crate::state::rows::{self, LeaseRow};
 use crate::table::{Space, TableError};
+use tenfour_metadata_client::api::index::{EncryptedCopy, IndexDone, IndexRefusal, IndexReply, Part};
 use tenfour_types::{Body, BucketId, CommandId, Extent, ObjectKey, PartRef, UploadId, VersionRef};
 
 pub(super) fn encrypt(

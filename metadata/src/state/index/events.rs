@@ -4,12 +4,12 @@
 //! are not.
 
 use super::Group;
-use crate::api::index::{Backlog, Event, EventPage, IndexDone, IndexReply, Notice};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use tenfour_metadata_client::api::index::{Backlog, Event, EventPage, IndexDone, IndexReply, Notice};
 use tenfour_types::{Attributes, BucketId, Manifest, ObjectKey};
 
 /// Events of a group that wait for one target at most.

@@ -6,10 +6,10 @@
 //! keys alone: only when all groups of the family say so is the stripe gone.
 
 use super::slots;
-use crate::api::index::{FATES_MAX, StripeFate};
 use crate::state::rows::{self, Head, LeaseRow};
 use crate::table::{Space, Table, TableError};
 use std::collections::BTreeMap;
+use tenfour_metadata_client::api::index::{FATES_MAX, StripeFate};
 use tenfour_types::{LeaseId, StripeId, StripeRow};
 
 /// The fates of stripes, in their order.

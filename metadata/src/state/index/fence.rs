@@ -2,10 +2,10 @@
 
 use super::release::{advance, release};
 use super::{Group, lease_row, malformed, refuse, slots, split, usage, versions};
-use crate::api::index::{Fence, IndexDone, IndexRefusal, IndexReply, SlotMove, Watermark};
 use crate::state::keys::{self, tag};
 use crate::state::rows::{self, BucketFence, LeaseRow, Released};
 use crate::table::{Scan, Space, TableError};
+use tenfour_metadata_client::api::index::{Fence, IndexDone, IndexRefusal, IndexReply, SlotMove, Watermark};
 use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId};
 
 /// Replies that one watermark forgets; the next one goes on.

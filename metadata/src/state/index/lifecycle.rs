@@ -1,9 +1,9 @@
 //! How far lifecycle is with the rows of the group: kept here, so that another gateway goes on where one has ended.
 
-use crate::api::index::{IndexDone, IndexReply, LifecycleRound};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError, TableMut};
+use tenfour_metadata_client::api::index::{IndexDone, IndexReply, LifecycleRound};
 
 /// The last round, as far as it is known to be.
 pub(super) fn round(table: &dyn Table) -> Result<LifecycleRound, TableError> {

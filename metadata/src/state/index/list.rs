@@ -3,10 +3,10 @@
 //! Costs one seek for the page and one for each common prefix in it: the keys under a common prefix are jumped over, never read.
 
 use super::slots;
-use crate::api::index::{ListEntry, ListPage, ListRequest};
 use crate::state::keys;
 use crate::state::rows::{self, ManifestHead, VersionRow};
 use crate::table::{Scan, Space, Table, TableError};
+use tenfour_metadata_client::api::index::{ListEntry, ListPage, ListRequest};
 use tenfour_types::limits::LIST_KEYS_MAX;
 
 /// One page.

@@ -5,11 +5,11 @@
 use super::list::common_prefix;
 use super::slots::{self, Slots};
 use super::versions;
-use crate::api::index::{VersionEntry, VersionListEntry, VersionPage, VersionsRequest};
 use crate::state::keys;
 use crate::state::rows::{self, ManifestHead, VersionRow};
 use crate::table::{Scan, Space, Table, TableError};
 use std::collections::VecDeque;
+use tenfour_metadata_client::api::index::{VersionEntry, VersionListEntry, VersionPage, VersionsRequest};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{Attributes, ObjectKey, VersionId, VersionRef};
 

@@ -49,9 +49,9 @@ pub use usage::{is_usage_counted, objects};
 
 use super::keys;
 use super::rows::{self, BucketFence, Head, LeaseRow};
-use crate::api::Envelope;
-use crate::api::index::{IndexCommand, IndexRefusal, IndexReply};
 use crate::table::{Space, Table, TableError, TableMut};
+use tenfour_metadata_client::api::Envelope;
+use tenfour_metadata_client::api::index::{IndexCommand, IndexRefusal, IndexReply};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, ObjectKey};
 

@@ -8,11 +8,13 @@ use super::object::Current;
 use super::release::release;
 use super::usage::{self, Row};
 use super::{Group, check_place, malformed, refuse, stripes, versions};
-use crate::api::index::{IndexDone, IndexRefusal, IndexReply, NewVersion, Part, Precondition, Usage};
 use crate::state::keys::{self, upload_tag};
 use crate::state::rows::{self, CompletedRow, CompletedVersionRow, LeaseRow, PartHead, Released, UploadRow};
 use crate::table::{Scan, Space, TableError};
 use std::collections::BTreeMap;
+use tenfour_metadata_client::api::index::{
+    IndexDone, IndexRefusal, IndexReply, NewVersion, Part, Precondition, Usage,
+};
 use tenfour_types::limits::{PART_BYTES_MIN, PARTS_MAX};
 use tenfour_types::{
     Body, BucketId, CommandId, Manifest, ObjectKey, PartRef, StripeRow, UploadId, VersionId,

@@ -2,10 +2,12 @@
 
 use super::release::release;
 use super::{Group, check_place, conditions, malformed, refuse, stripes, usage, versions};
-use crate::api::index::{IndexDone, IndexRefusal, IndexReply, NewVersion, Precondition, Usage};
 use crate::state::keys;
 use crate::state::rows::{self, LeaseRow, ManifestHead, PastRow, Released, VersionRow};
 use crate::table::{Space, Table, TableError};
+use tenfour_metadata_client::api::index::{
+    IndexDone, IndexRefusal, IndexReply, NewVersion, Precondition, Usage,
+};
 use tenfour_types::{Attributes, Body, BucketId, CommandId, Manifest, ObjectKey, StripeRow};
 
 /// Makes `manifest` the object; `new` says how it becomes a version of it.

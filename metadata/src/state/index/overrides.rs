@@ -8,10 +8,10 @@
 //! group had committed the move, and so will find the row.
 
 use super::{Group, malformed, secondary_index, stripes};
-use crate::api::index::{IndexDone, IndexRefusal, IndexReply, STRIPES_MAX, ShardAway};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError};
+use tenfour_metadata_client::api::index::{IndexDone, IndexRefusal, IndexReply, STRIPES_MAX, ShardAway};
 use tenfour_types::{Epoch, StripeId, StripeRow, TargetId};
 
 /// Clears overrides of shards that are at home now.

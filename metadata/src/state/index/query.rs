@@ -4,14 +4,14 @@ use super::{
     events, fate, lifecycle, list, list_versions, overrides, release, repack, secondary_index, slots, usage,
     versions,
 };
-use crate::api::index::{
-    IndexAnswer, IndexAnswerAt, IndexQuery, ObjectView, Part, PartPage, PartView, SEGMENTS_MAX, Segment,
-    UploadView,
-};
 use crate::state::keys::{self, upload_tag};
 use crate::state::rows::{self, Head, PastRow, UploadRow, VersionRow};
 use crate::table::{MemoryTable, Scan, Space, Table, TableError};
 use std::sync::Arc;
+use tenfour_metadata_client::api::index::{
+    IndexAnswer, IndexAnswerAt, IndexQuery, ObjectView, Part, PartPage, PartView, SEGMENTS_MAX, Segment,
+    UploadView,
+};
 use tenfour_types::limits::{LIST_KEYS_MAX, PARTS_MAX};
 use tenfour_types::{
     Body, BucketId, CommandId, Extent, Manifest, ObjectKey, PartRef, StripeId, StripeRow, UploadId,

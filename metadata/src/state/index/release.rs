@@ -5,10 +5,10 @@
 //! go a little more than one such thing, so the queue cannot grow without end between watermarks.
 
 use super::{Group, stripes};
-use crate::api::index::Waiting;
 use crate::state::keys::{self, tag, upload_tag};
 use crate::state::rows::{self, Head, PastRow, Released, ReleasedRow};
 use crate::table::{Scan, Space, Table, TableError};
+use tenfour_metadata_client::api::index::Waiting;
 use tenfour_types::{Body, CommandId, Extent, LeaseId, UploadId};
 
 /// Rows that one fence or watermark lets go (one large part more, at most).
@@ -184,7 +184,7 @@ fn let_go_upload(
 
 /// A part goes whole: its extents number a few hundred at most.
 fn let_go_part(group: &mut Group<'_>, key: &[u8], budget: &mut usize) -> Result<(), TableError> {
-    let part: Option<crate::api::index::Part> = rows::get(group.table, Space::Parts, key)?;
+    let part: Option<tenfour_metadata_client::api::index::Part> = rows::get(group.table, Space::Parts, key)?;
     for extent in part.iter().flat_map(|part| &part.extents) {
         stripes::credit(group.table, extent)?;
     }

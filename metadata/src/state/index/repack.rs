@@ -4,10 +4,10 @@
 use super::release::release;
 use super::versions::{self, Found};
 use super::{Group, check_place, refuse, slots, stripes};
-use crate::api::index::{IndexDone, IndexRefusal, IndexReply, RepackPage, Repackable};
 use crate::state::keys;
 use crate::state::rows::{self, LeaseRow, Released, VersionRow};
 use crate::table::{Scan, Space, Table, TableError};
+use tenfour_metadata_client::api::index::{IndexDone, IndexRefusal, IndexReply, RepackPage, Repackable};
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::record::record_bytes;
 use tenfour_types::{

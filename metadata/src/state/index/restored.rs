@@ -5,9 +5,9 @@
 
 use super::fate::without_row;
 use super::secondary_index;
-use crate::api::index::StripeFate;
 use crate::state::rows;
 use crate::table::{Space, Table, TableError, TableMut};
+use tenfour_metadata_client::api::index::StripeFate;
 use tenfour_types::{Override, StripeId, StripeRow};
 
 /// Says where a stripe's shards are that are not at home.

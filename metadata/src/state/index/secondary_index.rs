@@ -1,13 +1,13 @@
 //! The secondary index of the stripe table: whoever looks after a disk finds the stripes that concern it without a look at all the others.
 //!
-//! Invariant: once [`ListStripes`](crate::api::IndexCommand::ListStripes) has come through the table, it names exactly the rows that are there. From its
+//! Invariant: once [`ListStripes`](tenfour_metadata_client::api::IndexCommand::ListStripes) has come through the table, it names exactly the rows that are there. From its
 //! first command on every change of a row changes the index too. Before that there is none: an older replica would not keep it.
 
 use super::Group;
-use crate::api::index::{Found, IndexDone, IndexReply, STRIPES_MAX, StripeSelector};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError, TableMut};
+use tenfour_metadata_client::api::index::{Found, IndexDone, IndexReply, STRIPES_MAX, StripeSelector};
 use tenfour_types::{GroupId, StripeId, StripeRow};
 
 /// Stripes of one selector that are looked at first: of many selectors a few each fill a page.

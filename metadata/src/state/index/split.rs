@@ -1,6 +1,6 @@
 //! Splits: half of a group's keys become those of a new one, and both begin with all rows of the group as it was then.
 //!
-//! The fence [`Fence::Split`](crate::api::index::Fence::Split) divides them. Every replica has a copy of the group's tables that takes the same entries, up to that one:
+//! The fence [`Fence::Split`](tenfour_metadata_client::api::index::Fence::Split) divides them. Every replica has a copy of the group's tables that takes the same entries, up to that one:
 //! [`split_off`] makes the new group's of them. From there on each group removes the rows of the other's keys.
 //!
 //! **Stripes** may hold objects of both. So both have rows of them, under the name that the stripe has, which is the parent's. A shard is garbage when no row of
@@ -10,11 +10,11 @@ use super::release::release;
 use super::slots::{self, Leaving, Slots};
 use super::usage::leaving;
 use super::{Group, malformed, stripes};
-use crate::api::index::{IndexDone, IndexReply, STRIPES_MAX};
 use crate::state::keys::{self, tag, upload_tag};
 use crate::state::rows::{self, Head, PastRow, Released, VersionRow};
 use crate::table::{Scan, Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
+use tenfour_metadata_client::api::index::{IndexDone, IndexReply, STRIPES_MAX};
 use tenfour_types::limits::KEY_SLOTS;
 use tenfour_types::{Body, ConfigVersion, MetaGroupId};
 
@@ -223,7 +223,9 @@ fn trim_uploads(
 }
 
 /// A fence with slots that are none.
-pub(super) fn check_slots(slots: &[MetaGroupId]) -> Result<(), crate::api::index::IndexRefusal> {
+pub(super) fn check_slots(
+    slots: &[MetaGroupId],
+) -> Result<(), tenfour_metadata_client::api::index::IndexRefusal> {
     if slots.len() == usize::from(KEY_SLOTS) {
         Ok(())
     } else {

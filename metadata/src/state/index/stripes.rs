@@ -10,11 +10,11 @@
 //! a shard on a target that was emptied and closed since: it may leave the cluster at any moment.
 
 use super::{Group, malformed, refuse, secondary_index, slots};
-use crate::api::index::IndexRefusal;
 use crate::state::keys;
 use crate::state::rows::{self, Head, LeaseRow};
 use crate::table::{Scan, Space, Table, TableError, TableMut};
 use std::collections::BTreeMap;
+use tenfour_metadata_client::api::index::IndexRefusal;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tenfour_types::{CommandId, Epoch, Extent, GroupId, Override, ShardIndex, StripeId, StripeRow, TargetId};

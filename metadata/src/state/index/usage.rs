@@ -1,7 +1,7 @@
 //! What buckets hold in this group, counted as it changes, and the group's shares of their quotas.
 //!
 //! Invariant: a bucket's row is the sum over those of its rows that are counted: versions up to a key, and unfinished uploads up to another.
-//! [`CountUsage`](crate::api::IndexCommand::CountUsage) comes through the rows of a table that was begun without counts. What changes behind it changes the
+//! [`CountUsage`](tenfour_metadata_client::api::IndexCommand::CountUsage) comes through the rows of a table that was begun without counts. What changes behind it changes the
 //! sum at once, what changes before it is counted when it gets there. Before its first command nothing is: an older replica would not count.
 //! Rows of keys that are another group's since a split count nowhere but there.
 
@@ -9,14 +9,14 @@ pub(super) mod leaving;
 
 use super::Group;
 use super::slots;
-use crate::api::index::{
-    BucketUsage, IndexDone, IndexRefusal, IndexReply, STRIPES_MAX, Share, USAGE_MAX, Usage,
-};
 use crate::state::keys::{self, tag, upload_tag};
 use crate::state::rows::{self, PartHead, VersionRow};
 use crate::table::{Scan, Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use tenfour_metadata_client::api::index::{
+    BucketUsage, IndexDone, IndexRefusal, IndexReply, STRIPES_MAX, Share, USAGE_MAX, Usage,
+};
 use tenfour_types::{BucketId, MetaGroupId, UploadId};
 
 /// How far the rows are counted.

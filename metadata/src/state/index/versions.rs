@@ -11,12 +11,12 @@ use super::events;
 use super::release::release;
 use super::usage::{self, Row};
 use super::{Group, check_place, refuse};
-use crate::api::index::{
-    AttributeChange, Conditions, EventKind, IndexDone, IndexRefusal, IndexReply, NewVersion, Notice, Usage,
-};
 use crate::state::keys::{self, tag};
 use crate::state::rows::{self, ManifestHead, PastRow, Released, VersionRow};
 use crate::table::{Scan, Space, Table, TableError};
+use tenfour_metadata_client::api::index::{
+    AttributeChange, Conditions, EventKind, IndexDone, IndexRefusal, IndexReply, NewVersion, Notice, Usage,
+};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{
     Attributes, Body, BucketId, CommandId, ETag, Headers, Manifest, ObjectKey, VersionId, VersionRef,

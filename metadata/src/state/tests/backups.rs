@@ -2,10 +2,8 @@
 
 use super::cluster::Zero;
 use super::model::{ops, replay};
-use crate::api::backup::{BACKUPS_KEPT, BackupInfo, FULL_KEPT_MAX, FinishedBackup};
-use crate::api::cluster::{ClusterCommand, ClusterDone, ClusterRefusal};
 use crate::state::{
-    InUse, backup_series, backups, backups_before, cluster_config, cluster_map, fenced_number, init_index,
+    backup_series, backups, backups_before, cluster_config, cluster_map, fenced_number, init_index,
     pending_fences, query_cluster, restored, resume_fences, series_restored,
 };
 use crate::table::{
@@ -13,6 +11,9 @@ use crate::table::{
 };
 use proptest::prelude::*;
 use std::collections::BTreeSet;
+use tenfour_metadata_client::api::backup::{BACKUPS_KEPT, BackupInfo, FULL_KEPT_MAX, FinishedBackup};
+use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterDone, ClusterRefusal};
+use tenfour_metadata_client::backup::InUse;
 use tenfour_types::{LeaseId, MetaGroupId, NodeId, TargetId};
 
 proptest! {

@@ -1,7 +1,7 @@
 //! Single rules, each by a short story.
 
 use super::*;
-use crate::api::index::{IndexDone, IndexRefusal, SlotMove};
+use tenfour_metadata_client::api::index::{IndexDone, IndexRefusal, SlotMove};
 use tenfour_types::{Override, ShardIndex, TargetId};
 
 #[test]

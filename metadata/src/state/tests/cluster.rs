@@ -1,9 +1,11 @@
 //! The cluster group: buckets, users, leases, the map, and their fences reaching index groups.
 
 use super::*;
-use crate::api::cluster::{BucketState, ClusterCommand, ClusterDone, ClusterRefusal, ClusterReply, User};
 use crate::state::rows::Head;
 use crate::state::{apply_cluster, cluster_config, cluster_map, pending_fences, query_cluster};
+use tenfour_metadata_client::api::cluster::{
+    BucketState, ClusterCommand, ClusterDone, ClusterRefusal, ClusterReply, User,
+};
 use tenfour_placement::{NodeState, TargetState};
 use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
 use tenfour_types::{BucketName, ClusterId, Level, NodeId, TargetId};
@@ -204,7 +206,7 @@ fn a_holder_that_comes_back_takes_over_and_others_are_left_alone() {
     for (at, lease) in leases.into_iter().enumerate() {
         let mut put = put_envelope(CommandId { lease, sequence: 1 }, "k", 0, etag(1));
         put.config = version;
-        let ended = replica.apply(&put) == Err(crate::api::IndexRefusal::LeaseEnded);
+        let ended = replica.apply(&put) == Err(tenfour_metadata_client::api::IndexRefusal::LeaseEnded);
         assert_eq!(ended, at == 0 || at == 3, "lease {lease}");
     }
 }
@@ -242,7 +244,7 @@ fn fences_reach_every_group_in_order_and_are_then_forgotten() {
     assert_eq!(zero.run(ClusterCommand::EndLease { lease }), Err(ClusterRefusal::NoSuchLease));
     zero.drive(MetaGroupId(1), &mut one);
     put.id.sequence = 2;
-    assert_eq!(one.apply(&put), Err(crate::api::IndexRefusal::LeaseEnded));
+    assert_eq!(one.apply(&put), Err(tenfour_metadata_client::api::IndexRefusal::LeaseEnded));
 }
 
 #[test]

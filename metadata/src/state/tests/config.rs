@@ -2,12 +2,12 @@
 
 use super::cluster::Zero;
 use super::*;
-use crate::api::cluster::{
+use crate::state::keys::{self, tag};
+use crate::state::{cluster_config, cluster_config_after, config_page, config_updates, rows};
+use tenfour_metadata_client::api::cluster::{
     BucketChange, ClusterCommand, ClusterDone, ClusterRefusal, ClusterReply, Config, IdentityChange, Quota,
     User,
 };
-use crate::state::keys::{self, tag};
-use crate::state::{cluster_config, cluster_config_after, config_page, config_updates, rows};
 use tenfour_types::limits::{
     BUCKET_ALLOWANCE_BYTES, BUCKET_SETTINGS_BYTES_MAX, CONFIG_ENTRIES_MAX, CONFIG_LOG_VERSIONS,
     OWNER_SETTINGS_BYTES_MAX,
@@ -202,7 +202,11 @@ fn pages_and_updates_are_bounded() {
     let (mut config, mut after, mut pages) = (Config::default(), None, 0);
     while pages == 0 || after.is_some() {
         let page = config_page(&zero.table, after.as_ref()).unwrap();
-        after = page.entries.last().filter(|_| !page.is_last).map(crate::api::cluster::ConfigEntry::key);
+        after = page
+            .entries
+            .last()
+            .filter(|_| !page.is_last)
+            .map(tenfour_metadata_client::api::cluster::ConfigEntry::key);
         (config, pages) = (config.updated(page), pages + 1);
     }
     assert!(config == *current && pages == 4, "{pages} pages");
@@ -228,6 +232,7 @@ fn the_change_log_is_trimmed_and_reports_gaps() {
         reaches(&zero, version - CONFIG_LOG_VERSIONS) && !reaches(&zero, version - CONFIG_LOG_VERSIONS - 1)
     );
     assert!(reaches(&zero, version) && !reaches(&zero, version + 1));
-    crate::state::restored(&mut zero.table, &crate::state::InUse::default(), None, 1).unwrap();
+    crate::state::restored(&mut zero.table, &tenfour_metadata_client::backup::InUse::default(), None, 1)
+        .unwrap();
     assert!(!reaches(&zero, version) && !reaches(&zero, version + 1), "a restored state is loaded again");
 }

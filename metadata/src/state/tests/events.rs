@@ -1,7 +1,7 @@
 //! Events that wait for their targets.
 
 use super::{BUCKET, Replica, id, key, manifest, stripes};
-use crate::api::index::{
+use tenfour_metadata_client::api::index::{
     Backlog, Conditions, EventKind, EventPage, IndexAnswer, IndexCommand, IndexQuery, NewVersion, Notice,
     Precondition,
 };

@@ -2,9 +2,9 @@
 
 use super::cluster::Zero;
 use super::*;
-use crate::api::cluster::{ClusterCommand, ClusterDone, Founding};
-use crate::api::index::{StripeFate, Waiting};
 use crate::state::query_cluster;
+use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterDone, Founding};
+use tenfour_metadata_client::api::index::{StripeFate, Waiting};
 use tenfour_types::{Override, ShardIndex, TargetId};
 
 fn at(lease: u64, counter: u64) -> StripeId {

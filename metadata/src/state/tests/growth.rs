@@ -2,11 +2,11 @@
 
 use super::cluster::{Zero, bare};
 use super::*;
-use crate::api::cluster::{ClusterCommand, ClusterDone, ClusterRefusal};
-use crate::api::index::{IndexRefusal, SlotMove};
 use crate::state::rows::Head;
 use crate::state::{cluster_map, removed_numbers};
 use std::sync::Arc;
+use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterDone, ClusterRefusal};
+use tenfour_metadata_client::api::index::{IndexRefusal, SlotMove};
 use tenfour_placement::{ClusterMap, NodeState, TargetState, diff, next_moves};
 use tenfour_types::{NodeId, ShardIndex, TargetId};
 

@@ -1,7 +1,7 @@
 //! What lifecycle stands on: deletions on condition, and how far it is.
 
 use super::{BUCKET, Replica, etag, id, key, put_command};
-use crate::api::index::{
+use tenfour_metadata_client::api::index::{
     Conditions, IndexAnswer, IndexCommand, IndexDone, IndexQuery, IndexRefusal, LifecycleRound, NewVersion,
     Precondition,
 };

@@ -1,11 +1,11 @@
 //! LIST against a naive model, and what it costs.
 
 use super::*;
-use crate::api::index::{ListEntry, ListPage, ListRequest};
 use crate::table::{TableError, Visit};
 use proptest::prelude::*;
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use tenfour_metadata_client::api::index::{ListEntry, ListPage, ListRequest};
 use tenfour_types::Attributes;
 
 fn table_of<'a>(keys: impl IntoIterator<Item = &'a str>) -> MemoryTable {

@@ -2,9 +2,10 @@
 
 use super::cluster::Zero;
 use super::*;
-use crate::api::cluster::{ClusterCommand, ClusterRefusal, GroupMove, Locations};
-use crate::state::{InUse, locations, restored, splits};
+use crate::state::{locations, restored, splits};
 use std::collections::BTreeSet;
+use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterRefusal, GroupMove, Locations};
+use tenfour_metadata_client::backup::InUse;
 
 fn known(zero: &Zero) -> Locations {
     locations(&zero.table).unwrap().unwrap()

@@ -22,12 +22,12 @@ mod usage;
 mod version_lists;
 mod versions;
 
-use crate::api::Envelope;
-use crate::api::index::{
-    Fence, IndexAnswer, IndexCommand, IndexQuery, IndexReply, Part, Precondition, Segment, Usage, Watermark,
-};
 use crate::state::{apply_index, init_index, query_index};
 use crate::table::{Changes, MemoryTable, Overlay, Space, Table};
+use tenfour_metadata_client::api::Envelope;
+use tenfour_metadata_client::api::index::{
+    Fence, IndexAnswer, IndexCommand, IndexQuery, IndexReply, Part, Precondition, Segment, Usage, Watermark,
+};
 use tenfour_types::{
     Body, BucketId, CommandId, ConfigVersion, Digest, ETag, Epoch, Extent, GroupId, Headers, LeaseId,
     Manifest, MetaGroupId, ObjectKey, PartRef, StripeId, StripeRow, UploadId, VersionRef,

@@ -1,10 +1,10 @@
 //! Commands in any order, repeated and reordered, against a model that is nothing but maps.
 
 use super::*;
-use crate::api::index::{IndexDone, IndexRefusal};
 use crate::state::{are_lists_true, is_usage_true};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
+use tenfour_metadata_client::api::index::{IndexDone, IndexRefusal};
 
 const NAMES: [&str; 4] = ["a", "a/b", "b", "ü"];
 

@@ -1,7 +1,7 @@
 //! Uploads, and what is let go when.
 
 use super::*;
-use crate::api::index::{IndexDone, IndexRefusal};
+use tenfour_metadata_client::api::index::{IndexDone, IndexRefusal};
 use tenfour_types::limits::PART_BYTES_MIN;
 
 fn open(replica: &mut Replica, sequence: u64, name: &str) -> UploadId {

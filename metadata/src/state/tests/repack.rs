@@ -1,7 +1,7 @@
 //! Small objects that are stored again with others.
 
 use super::*;
-use crate::api::index::{IndexDone, IndexRefusal, NewVersion, RepackPage};
+use tenfour_metadata_client::api::index::{IndexDone, IndexRefusal, NewVersion, RepackPage};
 use tenfour_types::{Attributes, Encryption, EncryptionKind, Versioning};
 
 const IMAGE_BYTES: u32 = 100 << 10;

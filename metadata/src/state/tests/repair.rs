@@ -2,10 +2,10 @@
 
 use super::cluster::{Zero, bare};
 use super::*;
-use crate::api::cluster::{ClusterCommand, ClusterDone, ClusterRefusal};
-use crate::api::index::{IndexDone, IndexRefusal, ShardAway, SlotMove};
 use crate::state::{cluster_map, pending_fences};
 use std::sync::Arc;
+use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterDone, ClusterRefusal};
+use tenfour_metadata_client::api::index::{IndexDone, IndexRefusal, ShardAway, SlotMove};
 use tenfour_placement::{ClusterMap, NodeState, TargetState};
 use tenfour_types::{NodeId, Override, ShardIndex, TargetId};
 

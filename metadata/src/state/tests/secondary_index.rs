@@ -1,10 +1,10 @@
 //! The secondary index of the stripe table, beside the table itself.
 
 use super::*;
-use crate::api::index::{Found, ShardAway, StripeSelector};
 use crate::state::are_lists_true;
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use tenfour_metadata_client::api::index::{Found, ShardAway, StripeSelector};
 use tenfour_types::{Override, ShardIndex, TargetId};
 
 const GROUPS: u64 = 16;

@@ -2,11 +2,11 @@
 
 use super::cluster::{Zero, bare};
 use super::*;
-use crate::api::cluster::{
+use crate::state::{cluster_config, query_cluster};
+use tenfour_metadata_client::api::cluster::{
     Bucket, BucketChange, BucketSettings, ClusterCommand, ClusterDone, ClusterRefusal, ClusterReply,
     DefaultRetention, ObjectLock,
 };
-use crate::state::{cluster_config, query_cluster};
 use tenfour_types::{BucketName, RetentionMode, Versioning};
 
 fn create(zero: &mut Zero, name: &str, settings: BucketSettings) -> Result<Bucket, ClusterRefusal> {

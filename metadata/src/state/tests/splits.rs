@@ -4,13 +4,13 @@ use super::{
     BUCKET, GROUP, MIB, Replica, complete_command, create_command, delete_command, etag, id, key, manifest,
     part_command, put_command, stripe,
 };
-use crate::api::index::{
-    BucketUsage, Fence, IndexAnswer, IndexCommand, IndexQuery, IndexRefusal, ListEntry, ListRequest,
-    Precondition, Share, StripeFate, Usage,
-};
 use crate::state::{are_lists_true, is_leaving_counted, is_trimmed, is_usage_true, split_at, split_off};
 use crate::table::Space;
 use std::collections::BTreeMap;
+use tenfour_metadata_client::api::index::{
+    BucketUsage, Fence, IndexAnswer, IndexCommand, IndexQuery, IndexRefusal, ListEntry, ListRequest,
+    Precondition, Share, StripeFate, Usage,
+};
 use tenfour_types::limits::KEY_SLOTS;
 use tenfour_types::{Body, ConfigVersion, Extent, MetaGroupId, ObjectKey, StripeId, UploadId, key_slot};
 
@@ -255,7 +255,8 @@ fn without_a_count_of_what_leaves_both_count_anew() {
     }
     let moved = ObjectKey::new(&names(1, true)[0]).unwrap();
     let command = IndexCommand::DeleteObject { bucket: BUCKET, key: moved, precondition: Precondition::None };
-    let envelope = crate::api::Envelope { id: id(1, 99), config: ConfigVersion(7), command };
+    let envelope =
+        tenfour_metadata_client::api::Envelope { id: id(1, 99), config: ConfigVersion(7), command };
     assert_eq!(parent.apply(&envelope), Err(IndexRefusal::Moved));
     assert!(child.apply(&envelope).is_ok(), "under the same name");
 }

@@ -3,11 +3,11 @@
 use super::cluster::{Zero, bare};
 use super::versions::{delete_version, put_version};
 use super::*;
-use crate::api::cluster::{
+use crate::state::{cluster_config, is_usage_true};
+use tenfour_metadata_client::api::cluster::{
     BucketChange, ClusterCommand, ClusterDone, ClusterRefusal, Identities, IdentityChange, Quota, User,
 };
-use crate::api::index::{IndexDone, IndexRefusal, Share};
-use crate::state::{cluster_config, is_usage_true};
+use tenfour_metadata_client::api::index::{IndexDone, IndexRefusal, Share};
 use tenfour_types::{Attributes, BucketName, VersionRef, Versioning};
 
 fn share(replica: &mut Replica, objects: Option<u64>, bytes: Option<u64>) {

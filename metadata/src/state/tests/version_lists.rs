@@ -3,12 +3,12 @@
 use super::listing::Counting;
 use super::versions::{delete_version, put_version, versions};
 use super::*;
-use crate::api::index::{ListRequest, VersionListEntry, VersionPage, VersionsRequest};
 use crate::state::keys;
 use crate::state::rows::VersionRow;
 use proptest::prelude::*;
 use proptest::sample::Index;
 use std::cell::Cell;
+use tenfour_metadata_client::api::index::{ListRequest, VersionListEntry, VersionPage, VersionsRequest};
 use tenfour_types::{Attributes, VersionId, VersionRef, Versioning};
 
 /// Versions and markers of some keys, in this order.

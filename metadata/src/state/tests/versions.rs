@@ -2,14 +2,14 @@
 
 use super::model::into_shared_stripe;
 use super::*;
-use crate::api::index::{
-    AttributeChange, Conditions, EventKind, IndexDone, IndexRefusal, NewVersion, Notice, VersionEntry,
-    VersionListEntry, VersionsRequest,
-};
 use crate::state::index::dates::no_earlier;
 use crate::state::{are_lists_true, is_usage_true};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
+use tenfour_metadata_client::api::index::{
+    AttributeChange, Conditions, EventKind, IndexDone, IndexRefusal, NewVersion, Notice, VersionEntry,
+    VersionListEntry, VersionsRequest,
+};
 use tenfour_types::{Attributes, Retention, RetentionMode, VersionId, VersionRef, Versioning};
 
 const NAMES: [&str; 4] = ["a", "a\0", "a/b", "ü"];

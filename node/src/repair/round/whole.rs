@@ -12,8 +12,8 @@ use crate::stripe_table::{Fallback, Rows};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
-use tenfour_metadata::api::ClusterCommand;
-use tenfour_metadata::api::index::StripeSelector;
+use tenfour_metadata_client::api::ClusterCommand;
+use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_types::{Epoch, GroupId, Scaled, ShardIndex, TargetId};
 use tokio::time::{Instant, sleep};
 

@@ -11,7 +11,7 @@ use crate::stripe_table::RowsError;
 use std::sync::Arc;
 use std::time::Duration;
 use table::Table;
-use tenfour_metadata::Metadata;
+use tenfour_metadata_client::Metadata;
 use tenfour_rdma::Buffer;
 use tenfour_types::Scaled;
 use tenfour_types::shard_service::ShardError;
@@ -43,7 +43,7 @@ enum ScrubError {
     #[error("the stripe table: {0}")]
     Rows(#[from] RowsError),
     #[error("metadata: {0}")]
-    Metadata(#[from] tenfour_metadata::MetadataError),
+    Metadata(#[from] tenfour_metadata_client::MetadataError),
     #[error("the target: {0}")]
     Target(#[from] ShardError),
 }

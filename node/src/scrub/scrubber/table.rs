@@ -8,7 +8,7 @@ use super::{ScrubError, Scrubber};
 use crate::scrub::progress::Finding;
 use crate::store::ShardKey;
 use crate::stripe_table::{Fallback, Rows, row_of};
-use tenfour_metadata::api::index::StripeSelector;
+use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_placement::ClusterMap;
 use tenfour_types::{GroupId, ShardIndex, StripeRow, TargetId};
 use tokio::time::{Instant, sleep};

@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use tenfour_metadata::folder::keep_keyspaces;
-use tenfour_metadata::integrity::{check_tables, cut_torn_journal};
+use tenfour_metadata_client::folder::keep_keyspaces;
+use tenfour_metadata_client::integrity::{check_tables, journal::cut_torn_tail};
 
 const CACHE_BYTES: u64 = 16 << 20;
 const JOURNAL_BYTES_MAX: u64 = 64 << 20;
@@ -68,7 +68,7 @@ impl Files {
         guarded(|| {
             if folder.try_exists()? {
                 check_tables(folder)?;
-                cut_torn_journal(folder)?;
+                cut_torn_tail(folder)?;
             }
             let database = Database::builder(folder)
                 .cache_size(CACHE_BYTES)

@@ -2,8 +2,8 @@
 //! deleted on the word of a metadata service that may not know.
 
 use super::*;
-use tenfour_metadata::api::cluster::{CollectProgress, Founding};
-use tenfour_metadata::api::{ClusterAnswer, ClusterQuery};
+use tenfour_metadata_client::api::cluster::{CollectProgress, Founding};
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery};
 use tenfour_node::Collector;
 use tenfour_types::StripeId;
 

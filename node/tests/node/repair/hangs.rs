@@ -1,8 +1,8 @@
 //! A disk that hangs keeps its node from nothing but what belongs on that disk.
 
 use super::*;
-use tenfour_metadata::api::cluster::Pace;
-use tenfour_metadata::api::index::SlotMove;
+use tenfour_metadata_client::api::cluster::Pace;
+use tenfour_metadata_client::api::index::SlotMove;
 use tenfour_node::disk::{Faults, FaultyDisk};
 use tenfour_node::store::Verified;
 use tenfour_types::GroupId;

@@ -16,11 +16,12 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tenfour_erasure::{block_sums, crc64};
-use tenfour_metadata::api::cluster::{ClusterDone, Heartbeat};
-use tenfour_metadata::api::{
+use tenfour_metadata::{MetadataServer, MetadataServerConfig};
+use tenfour_metadata_client::api::cluster::{ClusterDone, Heartbeat};
+use tenfour_metadata_client::api::{
     Bucket, ClusterCommand, Envelope, IndexAnswer, IndexCommand, IndexQuery, Precondition, User,
 };
-use tenfour_metadata::{Lease, Metadata, MetadataConfig, MetadataServer, MetadataServerConfig};
+use tenfour_metadata_client::{Lease, Metadata, MetadataConfig};
 use tenfour_node::store::ShardKey;
 use tenfour_node::{Node, NodeConfig, ScrubConfig, TargetConfig};
 use tenfour_placement::{ClusterMap, NodeState};

@@ -1,9 +1,9 @@
 //! Shards that cannot go home do not stay where one lost node takes several of a stripe along.
 
 use super::*;
-use tenfour_metadata::api::cluster::Pace;
-use tenfour_metadata::api::index::SlotMove;
-use tenfour_metadata::api::{ClusterAnswer, ClusterQuery};
+use tenfour_metadata_client::api::cluster::Pace;
+use tenfour_metadata_client::api::index::SlotMove;
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery};
 
 impl Cluster {
     async fn change(&self, command: ClusterCommand) {

@@ -4,7 +4,7 @@ use super::*;
 use std::io::Read;
 use std::sync::Arc;
 use tenfour_erasure::{block_sums, crc64};
-use tenfour_metadata::backup::{Catalogue, Part, Sealer, piece};
+use tenfour_metadata_client::backup::{Catalogue, Part, Sealer, piece};
 use tenfour_node::offline_recovery::{Disks, NodePlace};
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 use tenfour_types::record::{header_bytes, shard_digest};

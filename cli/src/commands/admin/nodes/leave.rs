@@ -5,7 +5,7 @@ use crate::connect::ClusterArguments;
 use crate::local::layout::{node_folder, remove_node};
 use crate::report::orders::{self, OrderError, is_leaving, targets_of};
 use anyhow::Result;
-use tenfour_metadata::Metadata;
+use tenfour_metadata_client::Metadata;
 use tenfour_types::{NodeId, TargetId};
 use tokio::time::sleep;
 

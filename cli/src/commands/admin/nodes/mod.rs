@@ -11,7 +11,7 @@ use crate::report::orders::{self, is_leaving, known, listed, targets_of, to_move
 use crate::report::rebalancing::{self, waiting};
 use anyhow::{Result, bail};
 use std::time::Duration;
-use tenfour_metadata::Metadata;
+use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};

@@ -5,7 +5,7 @@ use crate::units::{ByteSize, Period, age};
 use anyhow::{Result, anyhow, bail};
 use std::time::SystemTime;
 use tenfour_gateway::ops::dates::{iso_date, read_iso_date};
-use tenfour_metadata::backup::{Backup, Chain, Chains};
+use tenfour_metadata_client::backup::{Backup, Chain, Chains};
 use tenfour_node::offline_recovery::Found;
 
 /// Which backups count.
@@ -133,7 +133,7 @@ pub(super) fn choose(found: &[Found], wanted: Wanted) -> Result<Chain> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata::backup::{Catalogue, Part};
+    use tenfour_metadata_client::backup::{Catalogue, Part};
     use tenfour_node::offline_recovery::NotWhole;
     use tenfour_types::{ClusterId, MetaGroupId};
 

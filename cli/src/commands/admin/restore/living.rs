@@ -4,7 +4,7 @@ use crate::config::ClusterSection;
 use anyhow::{Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_metadata::restore::{Survivor, answering};
-use tenfour_metadata::{GroupStatus, MetadataConfig, MetadataStatus, ReplicaStatus};
+use tenfour_metadata_client::{GroupStatus, MetadataConfig, MetadataStatus, ReplicaStatus};
 use tenfour_types::HostPort;
 
 /// What is about to be founded.

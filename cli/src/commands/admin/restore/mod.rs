@@ -20,11 +20,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 use tenfour_gateway::keys::master::MasterKeys;
-use tenfour_metadata::backup::Part;
 use tenfour_metadata::restore::{
-    Comparison, HeldShard, ReplicaPlace, RestoreError, Restored, Source, State, Survivor, is_unfounded,
-    is_vacant, restore, resume,
+    Comparison, ReplicaPlace, RestoreError, Restored, Source, State, Survivor, is_unfounded, is_vacant,
+    restore, resume,
 };
+use tenfour_metadata_client::backup::{HeldShard, Part};
 use tenfour_node::offline_recovery::{Disks, NodePlace};
 use tenfour_types::HostPort;
 use tokio::runtime::Handle;

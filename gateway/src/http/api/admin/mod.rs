@@ -28,7 +28,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 use tenfour_access::{Identity, PrincipalKind};
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
 
 /// What the paths of all versions begin with.
 pub const PREFIX: &str = "/-/admin/";

@@ -5,7 +5,7 @@ use super::Failure;
 use super::invalid;
 use super::route::Order;
 use serde::Deserialize;
-use tenfour_metadata::Metadata;
+use tenfour_metadata_client::Metadata;
 use tenfour_report::orders::{self, OrderError};
 use tenfour_types::NodeId;
 use tokio::runtime::Handle;

@@ -8,8 +8,8 @@ use crate::ops::requester::{Requester, directory};
 use crate::ops::{Backend, OpError};
 use std::time::Duration;
 use tenfour_access::directory::{Changes, KeyChange};
-use tenfour_metadata::api::cluster::IdentityChange;
-use tenfour_metadata::api::{ClusterCommand, ClusterRefusal, Config, User};
+use tenfour_metadata_client::api::cluster::IdentityChange;
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal, Config, User};
 use tenfour_types::Scaled as _;
 use tokio::time::timeout;
 

@@ -8,7 +8,7 @@ use rand::RngExt as _;
 use std::collections::BTreeMap;
 use tenfour_access::directory::{Birth, Document, Holder, Naming, Role, User};
 use tenfour_access::{ACCOUNT, Context, Directory, Identity, PrincipalKind};
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
 
 const LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 const ALL: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";

@@ -12,7 +12,7 @@ use crate::sessions::Keys;
 use tenfour_access::directory::Document as _;
 use tenfour_access::session::SessionOf;
 use tenfour_access::{ACCOUNT, Context, Decision, Identity, Named, Request, Rules, builtin, decide};
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
 
 /// Longest session of who was in a role's session already, seconds.
 const CHAINED_SECONDS_MAX: u64 = 3600;

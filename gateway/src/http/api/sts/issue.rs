@@ -7,8 +7,8 @@ use crate::sessions::{self, ACCESS_KEY_PREFIX, KEY_DOCUMENT, Keys, TOKEN_BYTES_M
 use std::sync::Arc;
 use tenfour_access::Session;
 use tenfour_access::session::SessionOf;
-use tenfour_metadata::api::cluster::IdentityChange;
-use tenfour_metadata::api::{ClusterCommand, ClusterRefusal, Config};
+use tenfour_metadata_client::api::cluster::IdentityChange;
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal, Config};
 
 /// How often the secret is tried to be made: each time somebody else changed who there is meanwhile.
 const ATTEMPTS_MAX: usize = 8;

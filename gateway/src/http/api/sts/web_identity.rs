@@ -14,7 +14,7 @@ use std::borrow::Cow;
 use tenfour_access::condition_keys::SESSION_CLAIMS;
 use tenfour_access::directory::{Document as _, OidcProvider};
 use tenfour_access::{Identity, Principal};
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
 
 /// Where a token has tags for the session.
 const TAGS: &str = "https://aws.amazon.com/tags";

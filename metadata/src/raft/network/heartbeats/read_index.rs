@@ -11,12 +11,12 @@
 //! Who says so renews no lease, so a leader whose disk hangs is replaced nevertheless. Where anything is not as usual, openraft finds out.
 
 use super::{Pulse, has_majority, is_settled, leads};
-use crate::net::{GROUP_HEARTBEATS, Kind, Link};
 use crate::raft::network::fill;
 use crate::raft_types::Vote;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use std::collections::BTreeSet;
+use tenfour_metadata_client::net::{GROUP_HEARTBEATS, Kind, Link};
 use tenfour_types::Level;
 use tokio::time::timeout;
 

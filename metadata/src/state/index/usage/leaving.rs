@@ -3,12 +3,12 @@
 //! Invariant: as for the group's own counts, of those rows alone.
 
 use super::{Counted, Row, Sums, behind, count_uploads, count_versions, counted_by};
-use crate::api::index::{BucketUsage, IndexDone, IndexReply, STRIPES_MAX, Share, Usage};
 use crate::state::index::Group;
 use crate::state::index::slots::Leaving;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError, TableMut};
+use tenfour_metadata_client::api::index::{BucketUsage, IndexDone, IndexReply, STRIPES_MAX, Share, Usage};
 use tenfour_types::BucketId;
 
 fn counted(table: &dyn Table) -> Result<Option<Counted>, TableError> {

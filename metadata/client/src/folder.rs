@@ -8,16 +8,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
-/// Of how many groups that index objects a replica's folder holds the tables, also of those that have come by splits.
-pub fn index_groups(replica: &Path) -> usize {
-    let entries = fs::read_dir(replica).into_iter().flatten().flatten();
-    let number =
-        |entry: fs::DirEntry| entry.file_name().to_str()?.strip_prefix("group-")?.parse::<u16>().ok();
-    entries.filter_map(number).count()
-}
-
 /// Says which folder an error is about.
-pub(crate) fn of(folder: &Path) -> impl FnOnce(io::Error) -> io::Error + use<> {
+pub fn of(folder: &Path) -> impl FnOnce(io::Error) -> io::Error + use<> {
     let shown = folder.display().to_string();
     move |error| io::Error::new(error.kind(), format!("{shown}: {error}"))
 }
@@ -78,19 +70,7 @@ pub fn keep_keyspaces(database: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::tables_folder;
     use std::os::unix::fs::{lchown, symlink};
-
-    #[test]
-    fn groups_are_counted_by_the_folders_of_their_tables() {
-        let replica = tempfile::tempdir().unwrap();
-        assert_eq!(index_groups(&replica.path().join("none")), 0);
-        for folder in [1, 2, 11].map(|group| tables_folder(replica.path(), group)) {
-            fs::create_dir(folder).unwrap();
-        }
-        fs::create_dir(replica.path().join("log")).unwrap();
-        assert_eq!(index_groups(replica.path()), 3);
-    }
 
     #[test]
     fn what_another_user_made_where_anybody_can_is_not_taken_for_ours() {

@@ -21,7 +21,7 @@ const READ_BYTES: usize = 32 << 10;
 /// What a frame asks or answers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub(crate) enum Kind {
+pub enum Kind {
     /// Peer: entries or a heartbeat of a group's leader.
     Append = 1,
     /// Peer: a candidate asks for a vote.
@@ -115,16 +115,16 @@ impl Kind {
 
 /// One message.
 #[derive(Debug)]
-pub(crate) struct Frame {
-    pub(crate) id: u64,
-    pub(crate) kind: Kind,
-    pub(crate) group: u16,
-    pub(crate) body: Bytes,
+pub struct Frame {
+    pub id: u64,
+    pub kind: Kind,
+    pub group: u16,
+    pub body: Bytes,
 }
 
 impl Frame {
     /// Appends a frame whose body is `value` in postcard.
-    pub(crate) fn write<T: Serialize>(
+    pub fn write<T: Serialize>(
         out: &mut Vec<u8>,
         id: u64,
         kind: Kind,
@@ -135,17 +135,12 @@ impl Frame {
     }
 
     /// The same of an answer that grows with the cluster, to a reader that takes it ([`FrameReader::of_answers`]).
-    pub(crate) fn write_large<T: Serialize>(
-        out: &mut Vec<u8>,
-        id: u64,
-        group: u16,
-        value: &T,
-    ) -> io::Result<()> {
+    pub fn write_large<T: Serialize>(out: &mut Vec<u8>, id: u64, group: u16, value: &T) -> io::Result<()> {
         Self::write_up_to(ANSWER_BYTES_MAX, out, (id, Kind::Done, group), in_postcard(value))
     }
 
     /// Appends a frame whose body `fill` appends; on error `out` is as it was.
-    pub(crate) fn write_with(
+    pub fn write_with(
         out: &mut Vec<u8>,
         id: u64,
         kind: Kind,
@@ -185,7 +180,7 @@ impl Frame {
     }
 
     /// The body as a value; `None` when it is not one.
-    pub(crate) fn decode<T: DeserializeOwned>(&self) -> Option<T> {
+    pub fn decode<T: DeserializeOwned>(&self) -> Option<T> {
         match postcard::take_from_bytes(&self.body) {
             Ok((value, [])) => Some(value),
             _ => None,
@@ -194,7 +189,7 @@ impl Frame {
 
     /// The same, of a value to whose end another version has added fields, or has yet to: those that were not sent are zero, empty or
     /// absent, and those that are not known here are left out.
-    pub(crate) fn decode_grown<T: DeserializeOwned>(&self) -> Option<T> {
+    pub fn decode_grown<T: DeserializeOwned>(&self) -> Option<T> {
         let whole = postcard::take_from_bytes(&self.body).ok().map(|(value, _)| value);
         whole.or_else(|| {
             let mut longer = self.body.to_vec();
@@ -213,7 +208,7 @@ fn too_long() -> io::Error {
 }
 
 /// Takes frames off a connection.
-pub(crate) struct FrameReader {
+pub struct FrameReader {
     half: OwnedReadHalf,
     /// Of an encrypted one.
     opener: Option<Opener>,
@@ -223,17 +218,17 @@ pub(crate) struct FrameReader {
 }
 
 impl FrameReader {
-    pub(crate) fn new(half: OwnedReadHalf, opener: Option<Opener>) -> Self {
+    pub fn new(half: OwnedReadHalf, opener: Option<Opener>) -> Self {
         Self { half, opener, buffer: BytesMut::with_capacity(READ_BYTES), most: MESSAGE_BYTES_MAX }
     }
 
     /// At the end that asks: what comes are answers, and some grow with the cluster.
-    pub(crate) fn of_answers(self) -> Self {
+    pub fn of_answers(self) -> Self {
         Self { most: ANSWER_BYTES_MAX, ..self }
     }
 
     /// The next frame; `None` at the orderly end. Safe to drop while it waits.
-    pub(crate) async fn next(&mut self) -> io::Result<Option<Frame>> {
+    pub async fn next(&mut self) -> io::Result<Option<Frame>> {
         loop {
             if let Some(frame) = take_frame(&mut self.buffer, self.most)? {
                 return Ok(Some(frame));
@@ -271,7 +266,7 @@ impl FrameReader {
 }
 
 /// The next frame of at most so many bytes, once all of it is there.
-pub(crate) fn take_frame(buffer: &mut BytesMut, most: usize) -> io::Result<Option<Frame>> {
+pub fn take_frame(buffer: &mut BytesMut, most: usize) -> io::Result<Option<Frame>> {
     let Some((length, _)) = buffer.split_first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
     let bytes = u32::from_le_bytes(*length) as usize;
     if !(HEAD_BYTES..=most).contains(&bytes) {

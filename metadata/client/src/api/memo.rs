@@ -17,7 +17,7 @@ impl Memo {
     }
 
     /// Like [`Memo::of`], for a value that other memos may hold too.
-    pub(crate) fn shared<T: Send + Sync + 'static>(&self, make: impl FnOnce() -> Arc<T>) -> Arc<T> {
+    pub fn shared<T: Send + Sync + 'static>(&self, make: impl FnOnce() -> Arc<T>) -> Arc<T> {
         let id = TypeId::of::<T>();
         let find = |made: &[(TypeId, Arc<dyn Any + Send + Sync>)]| {
             let found = made.iter().find(|(known, _)| *known == id);

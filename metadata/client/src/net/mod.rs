@@ -5,7 +5,7 @@
 //! its cluster, and a replica names its incarnation, so that neither another cluster nor a replica that lost its store is
 //! ever taken for ours. What follows is encrypted where both ends agree to.
 
-pub(crate) mod frame;
+pub mod frame;
 mod hello;
 mod keys;
 mod link;
@@ -13,12 +13,12 @@ mod outbox;
 mod requests;
 mod token;
 
-pub(crate) use frame::{Frame, FrameReader, Kind};
-pub(crate) use hello::{Hello, Role};
-pub(crate) use keys::Keys;
-pub(crate) use link::{Expect, Identity, Link, LinkError, Pipe};
-pub(crate) use outbox::Outbox;
-pub(crate) use requests::{
+pub use frame::{Frame, FrameReader, Kind};
+pub use hello::{Hello, Role};
+pub use keys::Keys;
+pub use link::{Expect, Identity, Link, LinkError, Pipe};
+pub use outbox::Outbox;
+pub use requests::{
     ASKS_FIGURES, Begun, ExportAt, ExportRequest, GROUP_HEARTBEATS, Members, MembersAt, MembersRequest,
     SNAPSHOTS_RESUME,
 };
@@ -27,4 +27,4 @@ pub use token::{JoinToken, TokenError};
 use std::time::Duration;
 
 /// One replica is waited for this long before another is asked.
-pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);

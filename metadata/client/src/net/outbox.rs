@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 /// A connection whose peer leaves so much unread is not read from until it has caught up, bytes.
 const QUEUED_BYTES_HIGH: usize = 8 << 20;
 
-pub(crate) struct Outbox {
+pub struct Outbox {
     half: OwnedWriteHalf,
     /// Of an encrypted connection; used by whoever writes.
     sealer: Option<Mutex<Sealer>>,
@@ -36,13 +36,13 @@ struct State {
 }
 
 impl Outbox {
-    pub(crate) fn new(half: OwnedWriteHalf, sealer: Option<Sealer>) -> Self {
+    pub fn new(half: OwnedWriteHalf, sealer: Option<Sealer>) -> Self {
         let (sealer, state) = (sealer.map(Mutex::new), Mutex::default());
         Self { half, sealer, state, work: Notify::new(), drained: Notify::new() }
     }
 
     /// Appends what `encode` writes; false when the connection is over or it could not be encoded. Nothing is sent yet.
-    pub(crate) fn put(&self, encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>) -> bool {
+    pub fn put(&self, encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>) -> bool {
         let mut state = self.state.lock();
         !state.closed && encode(&mut state.queued).is_ok()
     }
@@ -52,12 +52,12 @@ impl Outbox {
     }
 
     /// Has the connection's task send what was put, together with what others put meanwhile.
-    pub(crate) fn send_soon(&self) {
+    pub fn send_soon(&self) {
         self.work.notify_one();
     }
 
     /// Sends what was put at once, as far as the socket takes it; the connection's task sends the rest. Never blocks.
-    pub(crate) fn send_now(&self) {
+    pub fn send_now(&self) {
         let Some(bytes) = self.begin() else { return };
         let mut sent = 0;
         while sent < bytes.len() {
@@ -76,7 +76,7 @@ impl Outbox {
     }
 
     /// Waits until little enough is unsent, or the connection is over.
-    pub(crate) async fn ready(&self) {
+    pub async fn ready(&self) {
         loop {
             let drained = self.drained.notified();
             {
@@ -90,7 +90,7 @@ impl Outbox {
     }
 
     /// Ends the connection for producers and writer; what is queued is dropped.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         let mut state = self.state.lock();
         state.closed = true;
         (state.queued, state.sealed) = (Vec::new(), Vec::new());
@@ -100,7 +100,7 @@ impl Outbox {
     }
 
     /// The connection's writing task: runs until it is closed or the socket fails.
-    pub(crate) async fn run(&self) {
+    pub async fn run(&self) {
         loop {
             self.work.notified().await;
             // Others that are about to put something do so first.

@@ -14,9 +14,8 @@
 //! end      3 (u8), XXH3 of the items and clears (u64), "FJL", 3 (u8)
 //! ```
 
-use super::TableError;
 use std::fs::{self, File, OpenOptions};
-use std::io::{BufReader, Read};
+use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::Xxh3;
 
@@ -29,7 +28,7 @@ const MAGIC: [u8; 4] = [b'F', b'J', b'L', 3];
 const VALUE_BYTES_MAX: u32 = 1 << 28;
 
 /// Cuts the newest journal of the database in this folder; how many bytes of its tail went, trailing zeros included.
-pub(crate) fn cut_torn_tail(database: &Path) -> Result<u64, TableError> {
+pub fn cut_torn_tail(database: &Path) -> io::Result<u64> {
     let Some(path) = newest(database)? else { return Ok(0) };
     let intact = intact_bytes(BufReader::new(File::open(&path)?))?;
     let file = OpenOptions::new().write(true).open(&path)?;
@@ -41,7 +40,7 @@ pub(crate) fn cut_torn_tail(database: &Path) -> Result<u64, TableError> {
     Ok(torn)
 }
 
-fn newest(database: &Path) -> Result<Option<PathBuf>, TableError> {
+fn newest(database: &Path) -> io::Result<Option<PathBuf>> {
     let mut newest = None;
     for entry in fs::read_dir(database)? {
         let path = entry?.path();
@@ -53,7 +52,7 @@ fn newest(database: &Path) -> Result<Option<PathBuf>, TableError> {
 }
 
 /// From which sequence number on the newest journal lacks batches that the tables may have; `None` where it says nothing of that, since it is new.
-pub(crate) fn lacks_from(database: &Path) -> Result<Option<u64>, TableError> {
+pub fn lacks_from(database: &Path) -> io::Result<Option<u64>> {
     let Some(path) = newest(database)? else { return Ok(None) };
     let (mut reader, mut from) = (Counted { input: BufReader::new(File::open(&path)?), at: 0 }, None);
     loop {
@@ -66,7 +65,7 @@ pub(crate) fn lacks_from(database: &Path) -> Result<Option<u64>, TableError> {
 }
 
 /// Where the first batch begins that is not intact.
-pub(crate) fn intact_bytes(input: impl Read) -> Result<u64, TableError> {
+pub fn intact_bytes(input: impl Read) -> io::Result<u64> {
     let mut reader = Counted { input, at: 0 };
     let mut intact = 0;
     while let Some(()) = batch(&mut reader, &mut None)? {
@@ -76,7 +75,7 @@ pub(crate) fn intact_bytes(input: impl Read) -> Result<u64, TableError> {
 }
 
 /// Reads one batch; `None` when there is none that is intact. `number` becomes its sequence number, as far as it was read.
-fn batch(reader: &mut Counted<impl Read>, number: &mut Option<u64>) -> Result<Option<()>, TableError> {
+fn batch(reader: &mut Counted<impl Read>, number: &mut Option<u64>) -> io::Result<Option<()>> {
     let Some([START]) = reader.take()? else { return Ok(None) };
     let Some(count) = reader.take::<4>()?.map(u32::from_le_bytes) else { return Ok(None) };
     *number = reader.take::<8>()?.map(u64::from_le_bytes);
@@ -92,7 +91,7 @@ fn batch(reader: &mut Counted<impl Read>, number: &mut Option<u64>) -> Result<Op
     Ok(intact.then_some(()))
 }
 
-fn item(reader: &mut Counted<impl Read>, hasher: &mut Xxh3) -> Result<Option<()>, TableError> {
+fn item(reader: &mut Counted<impl Read>, hasher: &mut Xxh3) -> io::Result<Option<()>> {
     let Some([tag]) = reader.take()? else { return Ok(None) };
     hasher.update(&[tag]);
     if tag == CLEAR {
@@ -123,20 +122,20 @@ struct Counted<R> {
 }
 
 impl<R: Read> Counted<R> {
-    fn take<const N: usize>(&mut self) -> Result<Option<[u8; N]>, TableError> {
+    fn take<const N: usize>(&mut self) -> io::Result<Option<[u8; N]>> {
         let mut bytes = [0; N];
         Ok(self.fill(&mut bytes)?.then_some(bytes))
     }
 
     /// Whether the input went so far.
-    fn fill(&mut self, bytes: &mut [u8]) -> Result<bool, TableError> {
+    fn fill(&mut self, bytes: &mut [u8]) -> io::Result<bool> {
         match self.input.read_exact(bytes) {
             Ok(()) => {
                 self.at += bytes.len() as u64;
                 Ok(true)
             }
-            Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Ok(false),
-            Err(error) => Err(error.into()),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
+            Err(error) => Err(error),
         }
     }
 }

@@ -11,8 +11,8 @@
 //! section "tables"       levels u8 | (runs u8 | (tables u32 | (number u64 | 25 bytes)*)*)*
 //! ```
 
-use super::TableError;
-use super::journal::cut_torn_tail;
+pub mod journal;
+
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -38,16 +38,6 @@ pub fn check_tables(database: &Path) -> io::Result<()> {
         tables.iter().filter(is_listed).try_for_each(|table| check_contents(table))?;
     }
     Ok(())
-}
-
-/// Cuts the newest journal behind its last intact batch: fjall does not open one that a power cut has torn in the middle of what was not
-/// flushed. Blocks.
-pub fn cut_torn_journal(database: &Path) -> io::Result<()> {
-    match cut_torn_tail(database) {
-        Ok(_) => Ok(()),
-        Err(TableError::Io(error)) => Err(error),
-        Err(error) => Err(io::Error::other(error)),
-    }
 }
 
 /// What is in a folder, which need not be there.

@@ -97,7 +97,7 @@ impl Metadata {
     }
 
     /// Freezes one group, once one of the replicas leads it that this handle knows.
-    pub(crate) async fn export(&self, group: MetaGroupId) -> Result<Export, MetadataError> {
+    pub async fn export(&self, group: MetaGroupId) -> Result<Export, MetadataError> {
         freeze(&self.own_pipes().await, group).await
     }
 

@@ -35,7 +35,7 @@ impl BucketSettings {
     }
 
     /// The size of the documents that count against the limits of the bucket and its owner.
-    pub(crate) fn limited_bytes(&self) -> usize {
+    pub fn limited_bytes(&self) -> usize {
         let limited = self.documents.iter().filter(|(name, _)| LIMITED.contains(&name.as_str()));
         limited.map(|(name, text)| name.len() + text.len()).sum()
     }

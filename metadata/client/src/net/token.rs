@@ -47,17 +47,17 @@ impl JoinToken {
     }
 
     /// What both ends prove.
-    pub(crate) fn key(&self) -> ClusterKey {
+    pub fn key(&self) -> ClusterKey {
         ClusterKey::from_bytes(blake3::derive_key(KEY_CONTEXT, &self.secret.to_le_bytes()))
     }
 
     /// What who has it says of itself.
-    pub(crate) fn hello(&self) -> Vec<u8> {
+    pub fn hello(&self) -> Vec<u8> {
         [&JOINS[..], &self.id.to_le_bytes()].concat()
     }
 
     /// The id of the token that somebody says it has; none of a member.
-    pub(crate) fn id_in(hello: &[u8]) -> Option<u64> {
+    pub fn id_in(hello: &[u8]) -> Option<u64> {
         let id = hello.strip_prefix(JOINS)?;
         id.try_into().ok().map(u64::from_le_bytes)
     }

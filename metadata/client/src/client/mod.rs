@@ -30,9 +30,11 @@ pub use replicas::Replicas;
 pub use status::{GroupStatus, MetadataStatus, ReplicaStatus};
 
 use crate::api::cluster::{BucketChange, Heartbeat, HeartbeatAnswer};
-use crate::api::{ClusterAnswer, ClusterCommand, ClusterQuery, ClusterRefusal, ClusterReply, Config, ReadAt};
+use crate::api::{
+    ClusterAnswer, ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterRefusal, ClusterReply, Config,
+    ReadAt,
+};
 use crate::net::Kind;
-use crate::raft_types::ClusterEnvelope;
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
 use route::Router;
@@ -150,11 +152,12 @@ impl Metadata {
     }
 
     /// A handle that has not asked anything yet, whose map and config are empty and stay so unless they are refreshed. Of the config it loads only the slots.
-    pub(crate) fn unconnected(config: &MetadataConfig) -> Self {
+    pub fn unconnected(config: &MetadataConfig) -> Self {
         Self::unconnected_with(config, ConfigScope::Slots)
     }
 
-    pub(crate) fn unconnected_with(config: &MetadataConfig, scope: ConfigScope) -> Self {
+    /// Like [`Self::unconnected`], but loads `scope` of the config.
+    pub fn unconnected_with(config: &MetadataConfig, scope: ConfigScope) -> Self {
         let shared = Shared {
             router: Router::new(config),
             map: ArcSwap::from_pointee(ClusterMap::default()),
@@ -217,7 +220,8 @@ impl Metadata {
         self.cluster_as(Some(id), command).await
     }
 
-    pub(crate) async fn cluster_as(
+    /// Sends a command to group 0. With an `id` it is applied at most once, however often it is sent.
+    pub async fn cluster_as(
         &self,
         id: Option<CommandId>,
         command: ClusterCommand,

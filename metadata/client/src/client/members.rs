@@ -188,7 +188,7 @@ impl Metadata {
     }
 
     /// Has a group take in a replica whose store was lost, under its new id, in its own place. May be repeated.
-    pub(crate) async fn take_place(&self, group: MetaGroupId, id: u64) -> Result<(), MetadataError> {
+    pub async fn take_place(&self, group: MetaGroupId, id: u64) -> Result<(), MetadataError> {
         self.change_members(group, &MembersRequest::TakePlace { id }).await
     }
 

@@ -6,16 +6,16 @@ use std::net::SocketAddr;
 use tenfour_types::{HostPort, Level};
 
 /// From this level on replicas say how much they have of a snapshot that broke off.
-pub(crate) const SNAPSHOTS_RESUME: Level = Level(3);
+pub const SNAPSHOTS_RESUME: Level = Level(3);
 /// From this level on replicas send each other the heartbeats of all groups together.
-pub(crate) const GROUP_HEARTBEATS: Level = Level(3);
+pub const GROUP_HEARTBEATS: Level = Level(3);
 
 /// Sent in place of the empty request for a status, by who wants to know how long the replica takes. Earlier versions answer with a status.
-pub(crate) const ASKS_FIGURES: u8 = 2;
+pub const ASKS_FIGURES: u8 = 2;
 
 /// A change of a group's replicas.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum MembersRequest {
+pub enum MembersRequest {
     /// Adds a learner and waits until it has caught up.
     AddLearner { id: u64, address: SocketAddr },
     /// Makes exactly these the voters; all others leave the group.
@@ -37,33 +37,33 @@ pub(crate) enum MembersRequest {
 
 /// The answer to [`MembersRequest::ListAt`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct MembersAt {
+pub struct MembersAt {
     /// Term and index of the log entry.
-    pub(crate) since: (u64, u64),
+    pub since: (u64, u64),
     /// Ids and addresses.
-    pub(crate) members: Vec<(u64, String)>,
+    pub members: Vec<(u64, String)>,
 }
 
 /// The answer to `Kind::Confirm`; there is none while they change.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Members {
+pub struct Members {
     /// The index of the log entry that made them members.
-    pub(crate) since: u64,
+    pub since: u64,
     /// Who votes.
-    pub(crate) voters: BTreeSet<u64>,
+    pub voters: BTreeSet<u64>,
     /// Who only learns.
-    pub(crate) learners: BTreeSet<u64>,
+    pub learners: BTreeSet<u64>,
 }
 
 impl Members {
-    pub(crate) fn has(&self, replica: u64) -> bool {
+    pub fn has(&self, replica: u64) -> bool {
         self.voters.contains(&replica) || self.learners.contains(&replica)
     }
 }
 
 /// What a backup asks of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum ExportRequest {
+pub enum ExportRequest {
     /// Freeze the group.
     Begin,
     /// The next bytes of this export; none at its end.
@@ -78,26 +78,26 @@ pub(crate) enum ExportRequest {
 
 /// What is to be frozen of an index group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct ExportAt {
+pub struct ExportAt {
     /// Not before this log index was applied.
-    pub(crate) reached: u64,
+    pub reached: u64,
     /// Only what has changed after this log index. Where that is not known, the answer is [`Begun::NOT_KNOWN`].
-    pub(crate) since: Option<u64>,
+    pub since: Option<u64>,
     /// Also by the replica that leads the group.
-    pub(crate) by_leader: bool,
+    pub by_leader: bool,
 }
 
 /// A frozen group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Begun {
-    pub(crate) export: u64,
+pub struct Begun {
+    pub export: u64,
     /// The log index of the state.
-    pub(crate) applied: u64,
+    pub applied: u64,
     /// The last fence: committed by an index group, or made by group 0.
-    pub(crate) fence: u64,
+    pub fence: u64,
 }
 
 impl Begun {
     /// Nothing is frozen: this replica does not know all that has changed.
-    pub(crate) const NOT_KNOWN: Self = Self { export: 0, applied: 0, fence: 0 };
+    pub const NOT_KNOWN: Self = Self { export: 0, applied: 0, fence: 0 };
 }

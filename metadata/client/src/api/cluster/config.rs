@@ -102,7 +102,7 @@ impl Config {
     }
 
     /// This config with a batch applied.
-    pub(crate) fn updated(mut self, batch: ConfigBatch) -> Self {
+    pub fn updated(mut self, batch: ConfigBatch) -> Self {
         let identities = Arc::make_mut(&mut self.identities);
         identities.revision = batch.identities_revision;
         for entry in batch.entries {

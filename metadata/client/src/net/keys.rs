@@ -6,23 +6,23 @@ use tenfour_rdma::{Opener, Sealer};
 use tokio::net::TcpStream;
 
 /// What an encrypted connection is encrypted with; nothing of one in plain text.
-pub(crate) struct Keys(Option<(Sealer, Opener)>);
+pub struct Keys(Option<(Sealer, Opener)>);
 
 impl Keys {
     /// As both ends said, or why this one does not speak with such a peer.
-    pub(crate) fn agreed(session: Session, ours: &Hello, theirs: &Hello) -> Result<Self, String> {
+    pub fn agreed(session: Session, ours: &Hello, theirs: &Hello) -> Result<Self, String> {
         let encrypts = ours.encryption.agrees(theirs.encryption).map_err(|refused| refused.to_string())?;
         let keys = encrypts.then(|| session.encrypt()).transpose();
         keys.map(Self).map_err(|error| error.to_string())
     }
 
     /// Of a connection that is encrypted whatever the process does otherwise.
-    pub(crate) fn always(session: Session) -> Result<Self, String> {
+    pub fn always(session: Session) -> Result<Self, String> {
         session.encrypt().map(|keys| Self(Some(keys))).map_err(|error| error.to_string())
     }
 
     /// Both directions of the connection.
-    pub(crate) fn split(self, stream: TcpStream) -> (Outbox, FrameReader) {
+    pub fn split(self, stream: TcpStream) -> (Outbox, FrameReader) {
         let ((read, write), (sealer, opener)) = (stream.into_split(), self.0.unzip());
         (Outbox::new(write, sealer), FrameReader::new(read, opener))
     }

@@ -9,7 +9,7 @@ use serde::{Serialize, Serializer};
 use tenfour_types::Level;
 
 /// A value as a process reads it that speaks this level.
-pub(crate) struct ReadAt<'a, T>(pub(crate) Level, pub(crate) &'a T);
+pub struct ReadAt<'a, T>(pub Level, pub &'a T);
 
 impl Serialize for ReadAt<'_, Heartbeat> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

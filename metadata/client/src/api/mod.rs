@@ -18,7 +18,7 @@ pub use cluster::{
     User,
 };
 pub use delta::Delta;
-pub(crate) use earlier::ReadAt;
+pub use earlier::ReadAt;
 pub use index::{
     Fence, IndexAnswer, IndexCommand, IndexQuery, IndexRefusal, IndexReply, ListEntry, ListPage, ListRequest,
     ObjectView, Part, PartView, Precondition, Segment, UploadView, Watermark,
@@ -39,4 +39,13 @@ pub struct Envelope<C> {
     pub config: ConfigVersion,
     /// What to do.
     pub command: C,
+}
+
+/// A command for group 0 as it is sent and logged.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ClusterEnvelope {
+    /// Its name, when it must not happen twice; the plumbing's own commands may.
+    pub id: Option<CommandId>,
+    /// The command to apply.
+    pub command: ClusterCommand,
 }

@@ -33,7 +33,7 @@ const PENDING_MAX: usize = 16 << 10;
 
 /// Why a request got no answer.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub(crate) enum LinkError {
+pub enum LinkError {
     /// Not sent: no connection.
     #[error("cannot reach {0}: {1}")]
     Unreachable(HostPort, String),
@@ -53,7 +53,7 @@ static TOLD: LazyLock<Mutex<LogLimiter>> = LazyLock::new(Mutex::default);
 
 impl LinkError {
     /// Puts it into the log, where it was not told within the last minute.
-    pub(crate) fn tell(&self, now: Instant) {
+    pub fn tell(&self, now: Instant) {
         if let Some(left_out) = TOLD.lock().admit(&self.to_string(), now) {
             tracing::warn!(error = %self, left_out, "a replica of the metadata service cannot be used");
         }
@@ -62,22 +62,22 @@ impl LinkError {
 
 /// Whom this process is on every connection.
 #[derive(Clone)]
-pub(crate) struct Identity {
-    pub(crate) key: ClusterKey,
-    pub(crate) hello: Hello,
-    pub(crate) encryption: WireEncryption,
+pub struct Identity {
+    pub key: ClusterKey,
+    pub hello: Hello,
+    pub encryption: WireEncryption,
 }
 
 impl Identity {
     /// That encrypts as the process does.
-    pub(crate) fn new(key: ClusterKey, hello: Hello) -> Self {
+    pub fn new(key: ClusterKey, hello: Hello) -> Self {
         Self { key, hello, encryption: WireEncryption::of_process() }
     }
 }
 
 /// Whom to find at the other end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Expect {
+pub enum Expect {
     /// Any replica of the cluster.
     AnyReplica,
     /// This replica, in this life of its store.
@@ -85,7 +85,7 @@ pub(crate) enum Expect {
 }
 
 /// A connection to an address, made on demand.
-pub(crate) struct Link {
+pub struct Link {
     address: HostPort,
     identity: Identity,
     expect: Expect,
@@ -125,7 +125,7 @@ impl Failures {
 }
 
 impl Link {
-    pub(crate) fn new(address: impl Into<HostPort>, identity: Identity, expect: Expect) -> Self {
+    pub fn new(address: impl Into<HostPort>, identity: Identity, expect: Expect) -> Self {
         Self {
             address: address.into(),
             identity,
@@ -135,17 +135,17 @@ impl Link {
         }
     }
 
-    pub(crate) fn address(&self) -> &HostPort {
+    pub fn address(&self) -> &HostPort {
         &self.address
     }
 
     /// The live connection, if there is one.
-    pub(crate) fn connected(&self) -> Option<Arc<Pipe>> {
+    pub fn connected(&self) -> Option<Arc<Pipe>> {
         self.current.lock().as_ref().filter(|pipe| pipe.is_open()).cloned()
     }
 
     /// The live connection, made now if there is none. One caller connects while others wait; a failure is remembered for a moment.
-    pub(crate) async fn pipe(&self) -> Result<Arc<Pipe>, LinkError> {
+    pub async fn pipe(&self) -> Result<Arc<Pipe>, LinkError> {
         if let Some(pipe) = self.connected() {
             return Ok(pipe);
         }
@@ -170,7 +170,7 @@ impl Link {
     }
 
     /// A connection for the caller alone, who has to keep it: what others give up on theirs does not end it.
-    pub(crate) async fn own_pipe(&self) -> Result<Arc<Pipe>, LinkError> {
+    pub async fn own_pipe(&self) -> Result<Arc<Pipe>, LinkError> {
         tokio::time::timeout(CONNECT_TIMEOUT.scaled(), self.connect()).await.unwrap_or_else(|_| {
             Err(LinkError::Unreachable(self.address.clone(), "no answer in time".to_owned()))
         })
@@ -217,11 +217,11 @@ impl Drop for Link {
 type Answer = oneshot::Sender<Frame>;
 
 /// One live connection.
-pub(crate) struct Pipe {
-    pub(crate) replica: u64,
-    pub(crate) incarnation: u128,
+pub struct Pipe {
+    pub replica: u64,
+    pub incarnation: u128,
     /// The newest level that the replica speaks.
-    pub(crate) speaks: Level,
+    pub speaks: Level,
     outbox: Arc<Outbox>,
     shared: Arc<Shared>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
@@ -275,12 +275,12 @@ impl Pipe {
         })
     }
 
-    pub(crate) fn is_open(&self) -> bool {
+    pub fn is_open(&self) -> bool {
         self.shared.pending.lock().is_some()
     }
 
     /// Ends the connection; everything that waits for an answer learns that it broke.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         self.shared.end();
         self.outbox.close();
         for task in self.tasks.lock().drain(..) {
@@ -289,7 +289,7 @@ impl Pipe {
     }
 
     /// Sends a request. The future resolves to its answer; dropping it forgets the request.
-    pub(crate) fn ask(
+    pub fn ask(
         &self,
         kind: Kind,
         group: u16,
@@ -316,7 +316,7 @@ impl Pipe {
     }
 
     /// [`Pipe::ask`] and its answer, within a bound.
-    pub(crate) async fn ask_within(
+    pub async fn ask_within(
         &self,
         wait: Duration,
         kind: Kind,
@@ -335,7 +335,7 @@ impl Drop for Pipe {
 }
 
 /// A request under way.
-pub(crate) struct Asked {
+pub struct Asked {
     id: u64,
     receiver: oneshot::Receiver<Frame>,
     shared: Arc<Shared>,
@@ -343,7 +343,7 @@ pub(crate) struct Asked {
 
 impl Asked {
     /// Waits for the answer.
-    pub(crate) async fn answer(mut self) -> Result<Frame, LinkError> {
+    pub async fn answer(mut self) -> Result<Frame, LinkError> {
         (&mut self.receiver).await.map_err(|_| LinkError::Broken)
     }
 }

@@ -9,21 +9,21 @@ pub(crate) const PROTOCOL: u16 = 1;
 
 /// Who is at this end. Authenticated by the handshake.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Hello {
-    pub(crate) protocol: u16,
-    pub(crate) cluster: ClusterId,
-    pub(crate) role: Role,
+pub struct Hello {
+    pub protocol: u16,
+    pub cluster: ClusterId,
+    pub role: Role,
     /// The newest level that it speaks. Sent behind the rest, where those who know nothing of levels do not look.
     #[serde(skip)]
-    pub(crate) speaks: Level,
+    pub speaks: Level,
     /// Whether it can and wants to encrypt what follows on this connection. Sent behind the level, in the same way.
     #[serde(skip)]
-    pub(crate) encryption: Offer,
+    pub encryption: Offer,
 }
 
 /// A client or a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Role {
+pub enum Role {
     /// A gateway, a node, an operator.
     Client,
     /// A replica, and which life of its store: a store that was lost and recreated has another incarnation.
@@ -31,17 +31,17 @@ pub(crate) enum Role {
 }
 
 impl Hello {
-    pub(crate) fn new(cluster: ClusterId, role: Role) -> Self {
+    pub fn new(cluster: ClusterId, role: Role) -> Self {
         let (speaks, encryption) = (Level::of_process(), Offer::PlainText);
         Self { protocol: PROTOCOL, cluster, role, speaks, encryption }
     }
 
     /// The same on a connection where this is offered.
-    pub(crate) fn offering(&self, encryption: Offer) -> Self {
+    pub fn offering(&self, encryption: Offer) -> Self {
         Self { encryption, ..self.clone() }
     }
 
-    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+    pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = postcard::to_stdvec(&(self, self.speaks)).unwrap_or_default();
         // As those say it who know nothing else.
         if self.encryption != Offer::PlainText {
@@ -51,7 +51,7 @@ impl Hello {
     }
 
     /// The peer's hello, when it is of our cluster and speaks our protocol; else why not.
-    pub(crate) fn check(&self, theirs: &[u8]) -> Result<Self, String> {
+    pub fn check(&self, theirs: &[u8]) -> Result<Self, String> {
         let (mut theirs, rest): (Self, _) =
             postcard::take_from_bytes(theirs).map_err(|_| "its hello is not readable".to_owned())?;
         let (speaks, rest) = postcard::take_from_bytes(rest).unwrap_or_default();

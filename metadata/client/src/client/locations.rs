@@ -83,7 +83,7 @@ impl Metadata {
     }
 
     /// The same, if the members are still those that the log entry of this index made.
-    pub(crate) async fn change_voters_at(
+    pub async fn change_voters_at(
         &self,
         group: MetaGroupId,
         since: u64,
@@ -94,17 +94,12 @@ impl Metadata {
     }
 
     /// Has one group teach a replica everything. Returns when it has caught up.
-    pub(crate) async fn teach(
-        &self,
-        group: MetaGroupId,
-        id: u64,
-        address: HostPort,
-    ) -> Result<(), MetadataError> {
+    pub async fn teach(&self, group: MetaGroupId, id: u64, address: HostPort) -> Result<(), MetadataError> {
         self.add_learner(id, address, &[group]).await
     }
 
     /// Who the members of a group are, by its leader's confirmed word; `None` while they change.
-    pub(crate) async fn members_of(&self, group: MetaGroupId) -> Result<Option<Members>, MetadataError> {
+    pub async fn members_of(&self, group: MetaGroupId) -> Result<Option<Members>, MetadataError> {
         self.shared.router.read(Kind::Confirm, group, &()).await
     }
 }

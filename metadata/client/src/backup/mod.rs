@@ -9,9 +9,11 @@
 //! Nothing here stores or reads: gateways write the stripes, and whoever restores reads them off the disks.
 
 mod chain;
+mod inventory;
 mod seal;
 
 pub use chain::{Chain, Chains};
+pub use inventory::{HeldShard, InUse};
 pub use seal::{PIECE_BYTES_MAX, SealError, Sealer, open};
 
 use serde::{Deserialize, Serialize};
