@@ -1,0 +1,174 @@
+//! The driver calls of `src/ffi`, against a `libcuda.so` that this test compiles: `tests/driver/cuda.cpp`, strict, and without a GPU.
+//!
+//! A library is found by where the loader looks when a process starts, so the tests run in a process of their own.
+
+use std::path::Path;
+use std::process::{Command, Output};
+
+mod without_a_gpu {
+    #[test]
+    #[ignore = "wants the driver of the test below"]
+    fn encode_at_many_lengths_from_many_threads() {
+        crate::on_device::encode_at_many_lengths_from_many_threads();
+    }
+
+    #[test]
+    #[ignore = "wants the driver of the test below"]
+    fn every_loss_pattern() {
+        crate::on_device::every_loss_pattern();
+    }
+
+    #[test]
+    #[ignore = "wants the driver of the test below"]
+    fn registered_memory_is_read_where_it_is() {
+        crate::on_device::registered_memory_is_read_where_it_is();
+    }
+
+    #[test]
+    #[ignore = "wants the driver of the test below"]
+    fn memory_of_the_device() {
+        crate::on_device::memory_of_the_device();
+    }
+
+    #[test]
+    #[ignore = "wants the driver of the test below"]
+    fn both_sides_are_measured() {
+        crate::on_device::both_sides_are_measured();
+    }
+}
+
+/// What each test of these wants of the driver is in its environment.
+mod with_another_driver {
+    use std::path::PathBuf;
+    use std::sync::Arc;
+    use std::sync::mpsc::channel;
+    use std::thread;
+    use std::time::{Duration, Instant};
+    use tenfour_erasure::best;
+    use tenfour_gpu::{DeviceError, Gpu, OpenError, When};
+    use tenfour_types::TimeScale;
+
+    /// What is to come back, whatever the driver does.
+    fn returned<T: Send + 'static>(ask: impl FnOnce() -> T + Send + 'static) -> T {
+        let (told, answer) = channel();
+        thread::spawn(move || told.send(ask()));
+        answer.recv_timeout(Duration::from_secs(120)).expect("it waits for the driver")
+    }
+
+    /// What hangs for ever need not be waited for longer.
+    fn hurry() {
+        TimeScale::try_from(0.1).unwrap().set_for_process();
+    }
+
+    #[test]
+    #[ignore = "wants the driver of the test below"]
+    fn an_old_one_is_named() {
+        let told = Gpu::open(best(), When::Always, 1).unwrap_err().to_string();
+        assert!(told.contains("cuModuleLoadData") && told.contains("device 0: no device, sm_90"), "{told}");
+    }
+
+    #[test]
+    #[ignore = "wants the driver of the test below"]
+    fn one_that_never_answers_is_none() {
+        hurry();
+        for when in [When::Measured, When::Always] {
+            let OpenError { reason, .. } =
+                returned(move || Gpu::open(best(), when, 1)).expect_err("it is there");
+            let is_told =
+                reason.starts_with("no answer within 6000 ms") && reason.contains("nvidia-persistenced");
+            assert!(is_told, "{reason}");
+        }
+    }
+
+    #[test]
+    #[ignore = "wants the driver of the test below"]
+    fn a_device_that_hangs_is_given_up_while_it_is_measured() {
+        let gpu = Arc::new(Gpu::open(best(), When::Measured, 1).unwrap());
+        let measured = returned({
+            let gpu = gpu.clone();
+            move || gpu.measure()
+        });
+        assert!(matches!(measured, Err(DeviceError::Hung(_))), "{measured:?}");
+        assert_eq!(gpu.lost(), measured.err());
+    }
+
+    #[test]
+    #[ignore = "wants the driver of the test below"]
+    fn a_device_that_hangs_is_given_up_while_it_is_shown_memory() {
+        let gpu = Arc::new(Gpu::open(best(), When::Measured, 1).unwrap());
+        hurry();
+        let (registered, measured) = returned({
+            let gpu = gpu.clone();
+            move || (gpu.register((), 4096, 40 << 30), gpu.measure())
+        });
+        // Much memory takes longer.
+        assert_eq!(registered, Err(DeviceError::Hung(Duration::from_secs(10))));
+        assert_eq!((measured.err(), gpu.lost()), (registered.clone().err(), registered.err()));
+    }
+
+    #[test]
+    #[ignore = "wants the driver of the test below"]
+    fn all_of_a_device_is_released() {
+        let gpu = Gpu::open(best(), When::Always, 1).unwrap();
+        let pages = vec![0_u8; 4096];
+        let start = pages.as_ptr().addr();
+        gpu.register(pages, start, 4096).unwrap();
+        let codec = gpu.codec();
+        gpu.release();
+        let released = PathBuf::from(std::env::var_os("TENFOUR_TEST_RELEASED").unwrap());
+        let since = Instant::now();
+        while !released.exists() {
+            assert!(since.elapsed() < Duration::from_secs(120), "the context is kept");
+            thread::sleep(Duration::from_millis(5));
+        }
+        let data = [const { [7; 64] }; 10];
+        let mut parity = [const { [[0; 64]; 4] }; 2];
+        for (codec, parity) in [codec, best()].iter().zip(&mut parity) {
+            let mut parity = parity.each_mut().map(|shard| &mut shard[..]);
+            codec.encode(&data.each_ref().map(|shard| &shard[..]), &mut parity, None).unwrap();
+        }
+        assert_eq!(parity[0], parity[1]);
+    }
+}
+
+/// The library, if there is a compiler to make it.
+fn driver() -> Option<tempfile::TempDir> {
+    let folder = tempfile::tempdir().unwrap();
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/driver/cuda.cpp");
+    let named = std::env::var("CXX").ok();
+    for compiler in named.as_deref().into_iter().chain(["c++", "g++", "clang++"]) {
+        let mut command = Command::new(compiler);
+        command.args(["-std=c++17", "-O2", "-Wall", "-Wno-unknown-pragmas", "-shared", "-fPIC", "-o"]);
+        let Ok(done) = command.arg(folder.path().join("libcuda.so")).arg(&source).output() else { continue };
+        assert!(done.status.success(), "{compiler}: {}", String::from_utf8_lossy(&done.stderr));
+        return Some(folder);
+    }
+    assert!(std::env::var_os("CI").is_none(), "no C++ compiler: install g++ or clang++, or name it in CXX");
+    eprintln!("skipped: no C++ compiler (g++, clang++, or what CXX names) to compile a driver with");
+    None
+}
+
+fn run(driver: &Path, tests: &str, (name, value): (&str, &str)) -> Output {
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["--ignored", tests]).env("LD_LIBRARY_PATH", driver).env(name, value);
+    command.output().unwrap()
+}
+
+#[test]
+fn the_calls_are_those_of_the_driver() {
+    let Some(folder) = driver() else { return };
+    let released = folder.path().join("released");
+    for (tests, variable, passed) in [
+        ("without_a_gpu::", ("TENFOUR_TEST_HANGS", "never"), 5),
+        ("an_old_one_is_named", ("TENFOUR_TEST_OLD_DRIVER", "1"), 1),
+        ("one_that_never_answers_is_none", ("TENFOUR_TEST_HANGS", "cuInit"), 1),
+        ("given_up_while_it_is_measured", ("TENFOUR_TEST_HANGS", "cuEventQuery"), 1),
+        ("given_up_while_it_is_shown_memory", ("TENFOUR_TEST_HANGS", "cuMemHostRegister"), 1),
+        ("all_of_a_device_is_released", ("TENFOUR_TEST_RELEASED", released.to_str().unwrap()), 1),
+    ] {
+        let done = run(folder.path(), tests, variable);
+        let told = String::from_utf8_lossy(&done.stdout);
+        let is_good = done.status.success() && told.contains(&format!("{passed} passed; 0 failed"));
+        assert!(is_good, "{told}{}", String::from_utf8_lossy(&done.stderr));
+    }
+}

@@ -1,0 +1,271 @@
+//! The handle that everyone else uses: it finds leaders, reconnects, and sends a command again under the same id.
+//!
+//! It holds no state of the cluster but caches, each with its version; a linearizable answer says which version it was given
+//! under. A command whose outcome is not known when the deadline passes is reported as [`MetadataError::OutcomeUnknown`], never
+//! as failed.
+
+mod config;
+mod export;
+mod follow;
+mod groups;
+mod join;
+mod lease;
+mod level;
+mod list;
+mod locations;
+mod members;
+mod quota;
+mod replicas;
+mod route;
+pub mod status;
+mod time;
+
+pub use config::ConfigScope;
+pub use export::{Export, Reached};
+pub use join::{JoinError, Welcome, ask_to_join};
+pub use lease::{CommandTicket, Lease, ReadTicket, StripeTicket};
+pub use members::FlushWait;
+pub use quota::Room;
+pub use replicas::Replicas;
+pub use status::{GroupStatus, MetadataStatus, ReplicaStatus};
+
+use crate::api::cluster::{BucketChange, Heartbeat, HeartbeatAnswer};
+use crate::api::{
+    ClusterAnswer, ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterRefusal, ClusterReply, Config,
+    ReadAt,
+};
+use crate::net::Kind;
+use arc_swap::ArcSwap;
+use futures::future::BoxFuture;
+use route::Router;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU16;
+use std::time::Duration;
+use tenfour_placement::ClusterMap;
+use tenfour_rdma::ClusterKey;
+use tenfour_types::level::{CLUSTER_COMMANDS, CLUSTER_QUERIES, CONFIG_ENTRIES};
+use tenfour_types::limits::BUCKET_SETTINGS_BYTES_MAX;
+use tenfour_types::{ClusterId, CommandId, Epoch, HostPort, LeaseId, Level, MetaGroupId, Scaled};
+use thiserror::Error;
+use tokio::sync::{Mutex, watch};
+
+/// A heartbeat is given up after this.
+const HEARTBEAT_DEADLINE: Duration = Duration::from_millis(1500);
+
+/// What a handle has to know.
+#[derive(Clone)]
+pub struct MetadataConfig {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The cluster's secret.
+    pub cluster_key: ClusterKey,
+    /// The replicas; one that answers is enough, others are learned.
+    pub peers: Vec<HostPort>,
+    /// A request is given up after this.
+    pub deadline: Duration,
+}
+
+impl MetadataConfig {
+    /// With the default deadline of 10 seconds.
+    pub fn new(cluster: ClusterId, cluster_key: ClusterKey, peers: Vec<impl Into<HostPort>>) -> Self {
+        let peers = peers.into_iter().map(Into::into).collect();
+        Self { cluster, cluster_key, peers, deadline: Duration::from_secs(10) }
+    }
+}
+
+/// Why there is no answer.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum MetadataError {
+    /// Nothing happened: no leader took it before the deadline.
+    #[error("the metadata service is not available: {0}")]
+    Unavailable(String),
+    /// The deadline passed after it was sent: it happened, or not, or will still.
+    #[error("the metadata service did not answer in time: it is not known whether the command happened")]
+    OutcomeUnknown,
+    /// Nothing happened: no replica is of this cluster, or holds this key.
+    #[error("no replica is of this cluster with this key: {0}")]
+    Stranger(String),
+    /// Nothing happened: the request itself is at fault.
+    #[error("the metadata service refused: {0}")]
+    Refused(String),
+    /// Nothing happened: somebody in the cluster would not understand it yet.
+    #[error(
+        "this needs level {needed}, and the cluster is at level {level} while it is upgraded: `tenfour admin level` says what it waits for"
+    )]
+    Level {
+        /// What the request is of.
+        needed: Level,
+        /// The cluster's.
+        level: Level,
+    },
+    /// Nothing happened: a group was split while all were asked, and the handle knows the new ones by now.
+    #[error("a metadata group was split a moment ago: ask again")]
+    Regrouped,
+}
+
+impl MetadataError {
+    /// Whether the same request, sent again, can succeed; a command only under the same id.
+    pub fn is_retryable(&self) -> bool {
+        matches!(self, Self::Unavailable(_) | Self::OutcomeUnknown | Self::Level { .. } | Self::Regrouped)
+    }
+}
+
+/// The handle. A clone is the same handle.
+#[derive(Clone)]
+pub struct Metadata {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    router: Router,
+    map: ArcSwap<ClusterMap>,
+    /// Of the map, for who waits for the next one.
+    epoch: watch::Sender<Epoch>,
+    config: ArcSwap<Config>,
+    scope: ConfigScope,
+    /// Held while all pages of the config are loaded.
+    loading: Mutex<()>,
+    replicas: watch::Sender<Replicas>,
+    /// Only rises.
+    level: AtomicU16,
+}
+
+impl Metadata {
+    /// Finds the cluster, reads its map and config, and follows them from then on.
+    pub fn connect(config: MetadataConfig) -> BoxFuture<'static, Result<Self, MetadataError>> {
+        Self::connect_with(config, ConfigScope::Full)
+    }
+
+    /// Like [`Metadata::connect`], but loads and follows only `scope` of the config.
+    pub fn connect_with(
+        config: MetadataConfig,
+        scope: ConfigScope,
+    ) -> BoxFuture<'static, Result<Self, MetadataError>> {
+        Box::pin(async move {
+            let this = Self::unconnected_with(&config, scope);
+            this.refresh_config().await?;
+            this.refresh_map().await?;
+            this.refresh_level().await?;
+            tokio::spawn(follow::run(Arc::downgrade(&this.shared)));
+            Ok(this)
+        })
+    }
+
+    /// A handle that has not asked anything yet, whose map and config are empty and stay so unless they are refreshed. Of the config it loads only the slots.
+    pub fn unconnected(config: &MetadataConfig) -> Self {
+        Self::unconnected_with(config, ConfigScope::Slots)
+    }
+
+    /// Like [`Self::unconnected`], but loads `scope` of the config.
+    pub fn unconnected_with(config: &MetadataConfig, scope: ConfigScope) -> Self {
+        let shared = Shared {
+            router: Router::new(config),
+            map: ArcSwap::from_pointee(ClusterMap::default()),
+            epoch: watch::Sender::default(),
+            config: ArcSwap::from_pointee(Config::default()),
+            scope,
+            loading: Mutex::default(),
+            replicas: watch::Sender::default(),
+            level: AtomicU16::new(Level::FIRST.0),
+        };
+        Self { shared: Arc::new(shared) }
+    }
+
+    /// The newest map that this handle knows.
+    pub fn map(&self) -> Arc<ClusterMap> {
+        self.shared.map.load_full()
+    }
+
+    /// Waits until this handle knows a newer map than that of `epoch`.
+    pub async fn map_after(&self, epoch: Epoch) -> Arc<ClusterMap> {
+        // Ends early only without a handle, and this is one.
+        let _ = self.shared.epoch.subscribe().wait_for(|known| *known > epoch).await;
+        self.map()
+    }
+
+    /// The map as it is now, linearizably.
+    pub async fn refresh_map(&self) -> Result<Arc<ClusterMap>, MetadataError> {
+        let Some(map) = self.newer_map().await? else { return Ok(self.map()) };
+        replace_if_newer(&self.shared.map, map, |map| map.epoch);
+        let map = self.map();
+        self.shared
+            .epoch
+            .send_if_modified(|known| std::mem::replace(known, map.epoch.max(*known)) < map.epoch);
+        Ok(map)
+    }
+
+    /// The newest config that this handle knows.
+    pub fn config(&self) -> Arc<Config> {
+        self.shared.config.load_full()
+    }
+
+    /// A command for group 0; answered after its fences are committed in every index group. Sent again under the same
+    /// (random) id when a leader is lost, so it happens once.
+    pub async fn cluster(&self, command: ClusterCommand) -> Result<ClusterReply, MetadataError> {
+        self.allow(CLUSTER_COMMANDS.level_of(&command)).await?;
+        // Such a document might not fit into a Raft entry, so the state machine would never see it.
+        if let ClusterCommand::ChangeBucket {
+            change: BucketChange::Document { text: Some(text), .. }, ..
+        } = &command
+            && text.len() > BUCKET_SETTINGS_BYTES_MAX
+        {
+            let has_old_limits = self.level() < CONFIG_ENTRIES;
+            return Ok(Err(if has_old_limits {
+                ClusterRefusal::SettingTooLong
+            } else {
+                ClusterRefusal::BucketSettingsTooLarge
+            }));
+        }
+        let id = CommandId { lease: LeaseId(0), sequence: rand::random() };
+        self.cluster_as(Some(id), command).await
+    }
+
+    /// Sends a command to group 0. With an `id` it is applied at most once, however often it is sent.
+    pub async fn cluster_as(
+        &self,
+        id: Option<CommandId>,
+        command: ClusterCommand,
+    ) -> Result<ClusterReply, MetadataError> {
+        let envelope = ClusterEnvelope { id, command };
+        self.shared.router.command(Kind::Cluster, MetaGroupId(0), &envelope).await
+    }
+
+    /// A linearizable read of group 0.
+    pub async fn cluster_query(&self, query: ClusterQuery) -> Result<ClusterAnswer, MetadataError> {
+        self.allow(CLUSTER_QUERIES.level_of(&query)).await?;
+        self.ask_cluster(query).await
+    }
+
+    async fn ask_cluster(&self, query: ClusterQuery) -> Result<ClusterAnswer, MetadataError> {
+        self.shared.router.read(Kind::ClusterQuery, MetaGroupId(0), &query).await
+    }
+
+    /// A node's sign of life; answered with what the leader wants to be known. Given up soon: the next one comes anyway.
+    ///
+    /// One with `is_opening` is refused with [`MetadataError::Level`] while the cluster is at the first level: there it would say that the node serves.
+    pub async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<HeartbeatAnswer, MetadataError> {
+        let level = self.level();
+        if heartbeat.is_opening && level == Level::FIRST {
+            return Err(MetadataError::Level { needed: Level(2), level });
+        }
+        let late = MetadataError::Unavailable("no answer in time".to_owned());
+        let within = self.shared.router.deadline().min(HEARTBEAT_DEADLINE.scaled());
+        let heartbeat = ReadAt(level, &heartbeat);
+        self.shared.router.ask(Kind::Heartbeat, MetaGroupId(0), &heartbeat, within, late).await
+    }
+
+    /// Takes a lease, and ends the earlier ones of the same `holder`: a name that a gateway keeps over its restarts and shares
+    /// with no other; an empty one ends none.
+    pub async fn lease(&self, holder: &str) -> Result<Lease, MetadataError> {
+        Lease::take(self, holder).await
+    }
+}
+
+/// Puts `new` into a cache unless what is there is as new.
+fn replace_if_newer<T, V: Ord>(cache: &ArcSwap<T>, new: Arc<T>, version: impl Fn(&T) -> V) {
+    cache.rcu(|known| if version(known) < version(&new) { Arc::clone(&new) } else { Arc::clone(known) });
+}
+
+fn unreadable() -> MetadataError {
+    MetadataError::Refused("its answer is not readable".to_owned())
+}
