@@ -62,7 +62,6 @@ pub(crate) fn config(ca_bundle: Option<&Path>) -> Result<ClientConfig, ClientErr
     };
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(known.iter().cloned());
-    #[expect(deprecated, reason = "what it lacks is key exchange that withstands quantum computers")]
     let provider = Arc::new(aws_lc_rs::default_provider());
     let of_roots = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build();
     let of_roots = of_roots.map_err(|error| {
