@@ -2,18 +2,18 @@
 
 use crate::Gateway;
 use crate::commit::{CommitError, QueryError};
-use tenfour_outbound::events::EventTargets;
-use tenfour_kms::Keys;
-use tenfour_ops::encryption::EncryptionRules;
-use tenfour_ops::{Backend, IndexGroup, MakeCommand, MakeQuery, OpError, Operated};
-use tenfour_ops::transfer::{Authorise, Destination, OpenBucket, ReadError, Reading, Source, Stored, Wanted, WriteError};
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata::api::cluster::ClusterDone;
-use tenfour_metadata::api::index::{IndexDone, VersionPage, VersionsRequest};
-use tenfour_metadata::api::{
-    ClusterCommand, Config, IndexAnswer, ListPage, ListRequest,
+use tenfour_kms::Keys;
+use tenfour_metadata_client::api::cluster::ClusterDone;
+use tenfour_metadata_client::api::index::{IndexDone, VersionPage, VersionsRequest};
+use tenfour_metadata_client::api::{ClusterCommand, Config, IndexAnswer, ListPage, ListRequest};
+use tenfour_ops::encryption::EncryptionRules;
+use tenfour_ops::transfer::{
+    Authorise, Destination, OpenBucket, ReadError, Reading, Source, Stored, Wanted, WriteError,
 };
+use tenfour_ops::{Backend, IndexGroup, MakeCommand, MakeQuery, OpError, Operated};
+use tenfour_outbound::events::EventTargets;
 use tenfour_types::{ConfigVersion, Level, MetaGroupId, ObjectKey, VersionRef};
 
 #[async_trait::async_trait]
@@ -86,7 +86,12 @@ impl Backend for Gateway {
         self.get_version(who, key, version, wanted).await.map(Reading::boxed)
     }
 
-    async fn commit(&self, who: &dyn Authorise, key: &ObjectKey, command: &MakeCommand<'_>) -> Result<IndexDone, OpError> {
+    async fn commit(
+        &self,
+        who: &dyn Authorise,
+        key: &ObjectKey,
+        command: &MakeCommand<'_>,
+    ) -> Result<IndexDone, OpError> {
         Ok(Gateway::commit(self, who, key, command).await?)
     }
 

@@ -3,16 +3,10 @@
 //! It holds no state that cannot be lost: a lease, caches with their versions, connections. Everything here is cheap to clone.
 
 use crate::cache::Cache;
-use tenfour_ops::counters::Counters;
 use crate::etag::{EtagKind, Etags};
-use tenfour_outbound::events::{EventTargets, EventsConfig, EventsConfigError};
-use tenfour_kms::service::ServiceConfigError;
-use tenfour_kms::{Keys, KeysConfig};
 use crate::latency::Latency;
 use crate::memory::Memory;
 use crate::nodes::{Nodes, NodesConfig};
-use tenfour_ops::encryption::EncryptionRules;
-use tenfour_ops::lifecycle::DAY;
 use crate::pack::Packer;
 use crate::readiness::Readiness;
 use crate::shared::{Renewal, Shared};
@@ -25,7 +19,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tenfour_erasure::Codec;
-use tenfour_metadata::{Lease, Metadata, MetadataConfig, MetadataError};
+use tenfour_kms::service::ServiceConfigError;
+use tenfour_kms::{Keys, KeysConfig};
+use tenfour_metadata_client::{Lease, Metadata, MetadataConfig, MetadataError};
+use tenfour_ops::counters::Counters;
+use tenfour_ops::encryption::EncryptionRules;
+use tenfour_ops::lifecycle::DAY;
+use tenfour_outbound::events::{EventTargets, EventsConfig, EventsConfigError};
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{
     Advertised, ChoiceError, ClusterKey, Domain, DomainConfig, Fabric, Pool, Provider, Tunables,

@@ -26,12 +26,12 @@ mod stripe;
 mod usage;
 mod verify;
 
-pub use jobs::backup::{BackupError, BackupKeeper};
-pub use jobs::delivery::EventDelivery;
 pub use etag::EtagKind;
 pub use gateway::{
     CACHE_BYTES_DEFAULT, Gateway, GatewayConfig, POOL_BYTES_DEFAULT, POOL_BYTES_MIN, StartError,
 };
 pub use get::ObjectReader;
+pub use jobs::backup::{BackupError, BackupKeeper};
+pub use jobs::delivery::EventDelivery;
 pub use jobs::lifecycle::LifecycleKeeper;
 pub use jobs::repack::Repacker;

@@ -11,14 +11,10 @@
 mod flights;
 mod layout;
 
-use tenfour_ops::counters::count;
 use crate::fanout::{FanoutError, FullWidth, fan_out};
 use crate::points;
 use crate::shared::Shared;
 use crate::stripe::{Filling, memory_of};
-use tenfour_ops::trace::{self, Trace};
-use tenfour_ops::transfer::WriteError;
-use tenfour_ops::transport::Transports;
 use flights::Flights;
 use layout::{Layout, SHORT_BYTES_MAX, lay_out};
 use parking_lot::Mutex;
@@ -27,7 +23,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_encryption::{DataKey, stored_bytes};
-use tenfour_metadata::StripeTicket;
+use tenfour_metadata_client::StripeTicket;
+use tenfour_ops::counters::count;
+use tenfour_ops::trace::{self, Trace};
+use tenfour_ops::transfer::WriteError;
+use tenfour_ops::transport::Transports;
 use tenfour_rdma::Buffer;
 use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{Extent, MetaGroupId, StripeId, StripeRow};

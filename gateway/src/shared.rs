@@ -1,13 +1,9 @@
 //! What the pipelines of a gateway share: the handle of the metadata service and the lease, connections to the nodes, memory, the cache, counters.
 
 use crate::cache::Cache;
-use tenfour_ops::counters::Counters;
 use crate::etag::Etags;
-use tenfour_outbound::events::EventTargets;
-use tenfour_kms::Keys;
 use crate::memory::Memory;
 use crate::nodes::Nodes;
-use tenfour_ops::encryption::EncryptionRules;
 use crate::usage::KnownUsage;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -15,7 +11,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_erasure::Codec;
-use tenfour_metadata::{Lease, Metadata};
+use tenfour_kms::Keys;
+use tenfour_metadata_client::{Lease, Metadata};
+use tenfour_ops::counters::Counters;
+use tenfour_ops::encryption::EncryptionRules;
+use tenfour_outbound::events::EventTargets;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{ClusterId, Epoch, LeaseId, Scaled};

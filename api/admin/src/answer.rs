@@ -1,9 +1,6 @@
 //! Answers of the query protocol. All text is escaped as it is written.
 
 use crate::service::Service;
-use tenfour_s3::errors::{Refusal, s3};
-use tenfour_s3::response::xml;
-use tenfour_ops::OpError;
 use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
@@ -11,6 +8,9 @@ use quick_xml::escape::escape;
 use s3s::{Body, HttpResponse};
 use std::borrow::Cow;
 use tenfour_access::directory::IamError;
+use tenfour_ops::OpError;
+use tenfour_s3::errors::{Refusal, s3};
+use tenfour_s3::response::xml;
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
 

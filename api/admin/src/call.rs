@@ -2,14 +2,14 @@
 
 use crate::answer::ApiError;
 use crate::service::Service;
-use tenfour_ops::dates::iso_date;
-use tenfour_ops::now_ms;
-use tenfour_ops::requester::{Arrival, Requester};
 use hyper::header;
 use hyper::http::request::Parts;
 use std::collections::HashMap;
 use std::sync::Arc;
 use tenfour_access::{Context, Identity, Session};
+use tenfour_ops::dates::iso_date;
+use tenfour_ops::now_ms;
+use tenfour_ops::requester::{Arrival, Requester};
 
 /// Whose call it is, by the version of the API that it names.
 pub(super) fn service(parameters: &Parameters) -> Result<Service, ApiError> {

@@ -2,9 +2,9 @@
 
 use crate::answer::ApiError;
 use crate::call::Call;
-use tenfour_ops::requester::Verdict;
 use std::collections::BTreeMap;
 use tenfour_access::{Context, Decision, Directory, Identity, Principal, Request, Rules, decide};
+use tenfour_ops::requester::Verdict;
 
 /// Names the tags that a session hands on to those that it begins. Of a call it says which ones the new session is to hand on.
 pub const TRANSITIVE: &str = "sts:TransitiveTagKeys";

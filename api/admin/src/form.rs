@@ -2,17 +2,17 @@
 
 use crate::answer::ApiError;
 use crate::call::Parameters;
-use tenfour_s3::body::buffered::{self, Limits, Slot};
-use tenfour_s3::body::expected::Expected;
-use tenfour_s3::body::intake::Intake;
-use tenfour_s3::body::memory::MemoryBudget;
-use tenfour_s3::errors::Refusal;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::http::request::Parts;
 use hyper::{Method, header};
 use std::sync::Arc;
+use tenfour_s3::body::buffered::{self, Limits, Slot};
+use tenfour_s3::body::expected::Expected;
+use tenfour_s3::body::intake::Intake;
+use tenfour_s3::body::memory::MemoryBudget;
+use tenfour_s3::errors::Refusal;
 
 /// Longest form, bytes.
 const FORM_BYTES_MAX: u64 = 1 << 20;

@@ -8,27 +8,17 @@ mod admin;
 mod answer;
 mod call;
 mod caller;
+pub mod console;
 mod form;
 mod iam;
+mod routes;
 mod service;
 mod signed;
 mod sts;
-pub mod console;
-mod routes;
 
 pub use routes::AdminConfig;
 pub use sts::oidc::IdentityProviderConfig;
 
-use tenfour_s3::HttpConfig;
-use tenfour_s3::body::memory::MemoryBudget;
-use tenfour_s3::errors::Refusal;
-use tenfour_s3::query::Query;
-use tenfour_s3::request::credentials::Users;
-use tenfour_s3::request::signature::Rules;
-use tenfour_s3::request::{host, session};
-use tenfour_ops::Backend;
-use tenfour_ops::key_uses::KeyUses;
-use tenfour_ops::requester::{Arrival, Requester};
 use admin::Admin;
 use answer::{ApiError, Xml};
 use call::Call;
@@ -40,6 +30,16 @@ use service::Service;
 use std::sync::Arc;
 use sts::oidc::Issuers;
 use tenfour_access::Session;
+use tenfour_ops::Backend;
+use tenfour_ops::key_uses::KeyUses;
+use tenfour_ops::requester::{Arrival, Requester};
+use tenfour_s3::HttpConfig;
+use tenfour_s3::body::memory::MemoryBudget;
+use tenfour_s3::errors::Refusal;
+use tenfour_s3::query::Query;
+use tenfour_s3::request::credentials::Users;
+use tenfour_s3::request::signature::Rules;
+use tenfour_s3::request::{host, session};
 use tokio::sync::Mutex;
 
 /// Memory for all calls at once, bytes.

@@ -1,8 +1,8 @@
 //! Plugs the APIs and the console into an S3 listener.
 
+use crate::Api;
 use crate::console::{self, Console, ConsoleConfig};
 use crate::sts::oidc::{IdentityProviderConfig, Issuers};
-use crate::Api;
 use hyper::HeaderMap;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;

@@ -3,15 +3,15 @@
 use crate::buckets::account;
 use crate::refusal::Refusal;
 use crate::requester::{PUBLIC_ACCESS, PublicAccess, Requester, Wants, directory};
-use crate::{Backend, attributes};
 use crate::stored_acls::{ACL, OWNERSHIP, count, of_object, ownership};
 use crate::transfer::Authorise as _;
+use crate::{Backend, attributes};
 use std::sync::Arc;
 use tenfour_access::Acl;
 use tenfour_access::acl_request::{AclError, Asked, Controls, Ownership};
 use tenfour_access::bucket_defaults::{BucketDefaults, DOCUMENT};
-use tenfour_metadata::api::cluster::BucketSettings;
-use tenfour_metadata::api::{Bucket, Config};
+use tenfour_metadata_client::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_types::{Attributes, BucketName, Headers};
 
 impl From<AclError> for Refusal {

@@ -13,14 +13,14 @@ use crate::encryption::{Encrypting, Sought, unlock};
 use crate::facts;
 use crate::reading::open;
 use crate::requester::Wants;
-use crate::{Backend, OpError};
-use tenfour_kms::CustomerKey;
 use crate::transfer::{
     Destination, Digested, ReadError, Sink, Source, SourceError, Stored, Summary, Wanted, WriteError,
 };
+use crate::{Backend, OpError};
 use bytes::Bytes;
 use std::time::Duration;
-use tenfour_metadata::api::index::EventKind;
+use tenfour_kms::CustomerKey;
+use tenfour_metadata_client::api::index::EventKind;
 use tenfour_types::Scaled;
 use tenfour_types::limits::{PUT_BYTES_MAX, STRIPE_DATA_BYTES_MAX};
 use tenfour_types::{Attributes, ChecksumKind, Manifest, ObjectKey, VersionId, VersionRef};
@@ -263,7 +263,8 @@ mod tests {
     #[tokio::test]
     async fn what_was_gathered_first_comes_first() {
         for most in [0, 1, 8, 100] {
-            let mut relay = Relay::new(Box::new(Pieces(vec![Ok("hello "), Ok("wo"), Ok("rld")])), 11, Vec::new());
+            let mut relay =
+                Relay::new(Box::new(Pieces(vec![Ok("hello "), Ok("wo"), Ok("rld")])), 11, Vec::new());
             relay.gather(most).await.unwrap();
             assert!(relay.rest.len() >= most.min(11));
             assert_eq!(drain(&mut relay).await.unwrap(), b"hello world");
@@ -285,8 +286,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_read_that_fails_or_ends_early_fails_the_copy_and_says_why() {
-        let mut relay =
-            Relay::new(Box::new(Pieces(vec![Ok("hello"), Err(ReadError::Unavailable("x".into()))])), 11, Vec::new());
+        let mut relay = Relay::new(
+            Box::new(Pieces(vec![Ok("hello"), Err(ReadError::Unavailable("x".into()))])),
+            11,
+            Vec::new(),
+        );
         assert!(drain(&mut relay).await.is_err());
         assert!(matches!(relay.failure, Some(ReadError::Unavailable(_))));
         let mut relay = Relay::new(Box::new(Pieces(vec![Ok("hello")])), 11, Vec::new());

@@ -2,9 +2,9 @@
 
 use crate::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL, OBJECT_TAGS_MAX, STORAGE_CLASS, TAGGING};
 use crate::now_ms;
-use tenfour_outbound::percent::percent_decode;
 use tenfour_access::policy::COPY_SOURCE;
-use tenfour_metadata::api::Precondition;
+use tenfour_metadata_client::api::Precondition;
+use tenfour_outbound::percent::percent_decode;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 

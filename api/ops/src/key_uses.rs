@@ -4,13 +4,13 @@
 //! in a bucket that no client can name: it is in an index group like any object, and group 0, whose changes all gateways follow, hears nothing of it.
 
 use crate::requester::Requester;
-use crate::{Backend, IndexGroup, OpError, now_ms};
 use crate::transfer::{AccessError, Authorise, OpenBucket};
+use crate::{Backend, IndexGroup, OpError, now_ms};
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata::api::{
+use tenfour_metadata_client::api::{
     Bucket, BucketState, Config, IndexAnswer, IndexCommand, IndexQuery, Precondition,
 };
 use tenfour_types::{Body, BucketId, BucketName, CommandId, ETag, Headers, Manifest, ObjectKey, Scaled as _};

@@ -11,10 +11,12 @@ pub mod acls;
 pub mod actions;
 pub mod amend;
 pub mod attributes;
+pub mod audit;
 pub mod buckets;
 pub mod checksum;
 pub mod conditions;
 pub mod copy;
+pub mod counters;
 pub mod dates;
 pub mod delete;
 pub mod encryption;
@@ -24,40 +26,38 @@ pub mod headers;
 pub mod key_uses;
 pub mod lifecycle;
 pub mod listing;
+pub mod notification;
 pub mod pace;
 pub mod policy_check;
 pub mod reading;
 pub mod refusal;
 pub mod requester;
 pub mod retention;
+pub mod sessions;
+pub mod stored_acls;
+pub mod trace;
+pub mod transfer;
 pub mod transient;
+pub mod transport;
 pub mod upload;
 pub mod upload_listing;
 pub mod users;
-pub mod audit;
-pub mod counters;
-pub mod trace;
-pub mod transfer;
-pub mod transport;
-pub mod sessions;
-pub mod notification;
-pub mod stored_acls;
 
 use crate::counters::Counters;
-use tenfour_outbound::events::EventTargets;
-use tenfour_kms::{KeyError, Keys};
 use crate::transfer::{
-    AccessError, Authorise, Destination, OpenBucket, ReadError, Reading, Source, Stored, Wanted,
-    WriteError,
+    AccessError, Authorise, Destination, OpenBucket, ReadError, Reading, Source, Stored, Wanted, WriteError,
 };
 use encryption::EncryptionRules;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata::{Metadata, MetadataError};
-use tenfour_metadata::api::index::{IndexDone, VersionPage, VersionsRequest};
-use tenfour_metadata::api::{
-    ClusterCommand, ClusterRefusal, Config, IndexAnswer, IndexCommand, IndexQuery, IndexRefusal, ListPage, ListRequest,
+use tenfour_kms::{KeyError, Keys};
+use tenfour_metadata_client::api::index::{IndexDone, VersionPage, VersionsRequest};
+use tenfour_metadata_client::api::{
+    ClusterCommand, ClusterRefusal, Config, IndexAnswer, IndexCommand, IndexQuery, IndexRefusal, ListPage,
+    ListRequest,
 };
+use tenfour_metadata_client::{Metadata, MetadataError};
+use tenfour_outbound::events::EventTargets;
 use tenfour_types::{CommandId, ConfigVersion, Level, MetaGroupId, ObjectKey, VersionRef};
 use thiserror::Error;
 
@@ -102,20 +102,11 @@ pub trait Backend: Send + Sync + 'static {
     /// Buckets and users as they are now, linearizably.
     async fn refresh_config(&self) -> Result<Arc<Config>, OpError>;
     /// Rejects a new object under `key` if it would exceed an object quota. Its bytes were counted as they were uploaded.
-    async fn admit_completion(
-        &self,
-        _who: &dyn Authorise,
-        _key: &ObjectKey,
-    ) -> Result<(), WriteError> {
+    async fn admit_completion(&self, _who: &dyn Authorise, _key: &ObjectKey) -> Result<(), WriteError> {
         Ok(())
     }
     /// Waits briefly for the cluster time in the metadata group of `key` to reach `at_ms`. Returns whether it did.
-    async fn wait_for_time(
-        &self,
-        _who: &dyn Authorise,
-        _key: &ObjectKey,
-        _at_ms: u64,
-    ) -> bool {
+    async fn wait_for_time(&self, _who: &dyn Authorise, _key: &ObjectKey, _at_ms: u64) -> bool {
         false
     }
     /// Stores an object or a part.
@@ -149,20 +140,14 @@ pub trait Backend: Send + Sync + 'static {
         query: &MakeQuery<'_>,
     ) -> Result<IndexAnswer, OpError>;
     /// One page of a listing over all groups, and the newest version of buckets and users that they knew.
-    async fn list(
-        &self,
-        request: ListRequest,
-    ) -> Result<(ConfigVersion, ListPage), OpError>;
+    async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), OpError>;
     /// The same, of all versions.
-    async fn list_versions(
-        &self,
-        request: VersionsRequest,
-    ) -> Result<(ConfigVersion, VersionPage), OpError>;
+    async fn list_versions(&self, request: VersionsRequest) -> Result<(ConfigVersion, VersionPage), OpError>;
     /// Changes group 0; answered when its fences are committed everywhere.
     async fn cluster(
         &self,
         command: ClusterCommand,
-    ) -> Result<tenfour_metadata::api::cluster::ClusterDone, OpError>;
+    ) -> Result<tenfour_metadata_client::api::cluster::ClusterDone, OpError>;
     /// The index groups.
     fn index_groups(&self) -> Vec<MetaGroupId>;
     /// How long a day of lifecycle rules is.

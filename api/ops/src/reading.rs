@@ -7,13 +7,13 @@ use crate::actions::{GET_OBJECT, LIST_BUCKET, LIST_VERSIONS};
 use crate::conditions::{Conditions, IfRange, Verdict};
 use crate::encryption::{Sought, unlock};
 use crate::requester::{Visitor, Wants};
-use crate::{Backend, IndexGroup, OpError};
-use tenfour_kms::CustomerKey;
 use crate::transfer::{AccessError, Authorise as _, OpenBucket, ReadError, Reading, Wanted};
+use crate::{Backend, IndexGroup, OpError};
 use std::borrow::Cow;
 use std::sync::Arc;
-use tenfour_metadata::api::index::PartPage;
-use tenfour_metadata::api::{Config, IndexAnswer, IndexQuery, Precondition};
+use tenfour_kms::CustomerKey;
+use tenfour_metadata_client::api::index::PartPage;
+use tenfour_metadata_client::api::{Config, IndexAnswer, IndexQuery, Precondition};
 use tenfour_types::{Attributes, CommandId, Manifest, ObjectKey, VersionId, VersionRef};
 
 /// What is asked for, and on which conditions.

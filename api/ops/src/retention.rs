@@ -3,10 +3,10 @@
 use crate::actions::BYPASS_GOVERNANCE;
 use crate::refusal::Refusal;
 use crate::requester::{Visitor, Wants};
-use crate::{Backend, OpError, amend, attributes, now_ms, reading};
 use crate::transfer::{AccessError, Authorise as _, Wanted};
-use tenfour_metadata::api::Config;
-use tenfour_metadata::api::index::AttributeChange;
+use crate::{Backend, OpError, amend, attributes, now_ms, reading};
+use tenfour_metadata_client::api::Config;
+use tenfour_metadata_client::api::index::AttributeChange;
 use tenfour_types::{Headers, ObjectKey, Retention, RetentionMode, VersionRef};
 
 /// Refuses headers that ask for a lock which the new version cannot have.

@@ -1,15 +1,15 @@
 //! What a front (HTTP or RDMA) hands to the pipelines `put` and `get`, and what it gets back. No protocol's types in here.
 
-use crate::stored_acls;
 use crate::notification::{DOCUMENT, Rules, parse_arn};
+use crate::stored_acls;
 use crate::transport::Transports;
 use bytes::Bytes;
 use std::ops::Deref;
 use std::sync::Arc;
 use tenfour_encryption::DataKey;
-use tenfour_metadata::api::cluster::BucketSettings;
-use tenfour_metadata::api::index::{EventKind, NewVersion, Notice};
-use tenfour_metadata::api::{Bucket, Config, Precondition};
+use tenfour_metadata_client::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::index::{EventKind, NewVersion, Notice};
+use tenfour_metadata_client::api::{Bucket, Config, Precondition};
 use tenfour_types::{
     Attributes, BucketName, Checksum, CommandId, ETag, Headers, Manifest, ObjectKey, Retention, UploadId,
     VersionId, Versioning,

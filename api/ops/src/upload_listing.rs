@@ -1,11 +1,11 @@
 //! Uploads in progress, over all index groups, in the order of keys and ids.
 
 use crate::requester::Wants;
-use crate::{Backend, IndexGroup, OpError};
 use crate::transfer::OpenBucket;
+use crate::{Backend, IndexGroup, OpError};
 use std::collections::BTreeSet;
-use tenfour_metadata::MetadataError;
-use tenfour_metadata::api::{IndexAnswer, IndexQuery, UploadView};
+use tenfour_metadata_client::MetadataError;
+use tenfour_metadata_client::api::{IndexAnswer, IndexQuery, UploadView};
 use tenfour_types::UploadId;
 use tenfour_types::limits::LIST_KEYS_MAX;
 

@@ -10,13 +10,13 @@
 use crate::context::{Asked, Context};
 use crate::following::Following;
 use crate::memory::{Lender, Permit};
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
 use tenfour_ops::checksum::{Hashers, name};
 use tenfour_ops::pace::Pace;
 use tenfour_ops::refusal::Refusal;
 use tenfour_ops::transfer::{Digested, Source, SourceError, Summary, WriteError};
-use std::collections::VecDeque;
-use std::ops::Range;
-use std::time::Duration;
 use tenfour_rdma::{Buffer, Completion, Grant, Open, Remote};
 use tenfour_types::limits::PUT_BYTES_MAX;
 use tenfour_types::native::{CHUNK_BYTES, CHUNKS_OPEN_MAX, Content, How, PULL_RANGES_MAX, ToClient};
@@ -180,12 +180,7 @@ impl Push<'_> {
         Ok(())
     }
 
-    async fn next(
-        &mut self,
-        context: &Context,
-        size: u64,
-        pace: &mut Pace,
-    ) -> Result<Piece, SourceError> {
+    async fn next(&mut self, context: &Context, size: u64, pace: &mut Pace) -> Result<Piece, SourceError> {
         self.grant(context, size).await?;
         let written = pace.wait(self.following.recv()).await.ok_or(SourceError::TimedOut)?;
         let Some(Following::Written(chunk)) = written else { return Err(SourceError::Truncated) };
@@ -231,11 +226,7 @@ impl Pull {
         Ok(())
     }
 
-    async fn next(
-        &mut self,
-        context: &Context,
-        pace: &mut Pace,
-    ) -> Result<Piece, SourceError> {
+    async fn next(&mut self, context: &Context, pace: &mut Pace) -> Result<Piece, SourceError> {
         self.begin(context).await?;
         let (read, ..) = self.reads.front_mut().ok_or(SourceError::Truncated)?;
         // Not taken out before: who stores may give up meanwhile.

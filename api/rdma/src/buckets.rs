@@ -4,11 +4,11 @@
 use crate::context::{Asked, Context};
 use crate::listing::{Listing, Stream, wrong_token};
 use crate::objects::{asking, wants};
+use tenfour_access::acl_request::Asked as Acl;
+use tenfour_metadata_client::api::Bucket;
+use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_ops::refusal::Refusal;
 use tenfour_ops::{acls, buckets};
-use tenfour_access::acl_request::Asked as Acl;
-use tenfour_metadata::api::Bucket;
-use tenfour_metadata::api::cluster::BucketSettings;
 use tenfour_types::native::{Answer, Entry, From, Operation, Versions};
 use tenfour_types::{BucketName, ETag, Headers};
 

@@ -1,12 +1,12 @@
 //! What is counted of a request over RDMA. The native protocol has codes of errors, and no other status.
 
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::Config;
 use tenfour_ops::counters::{BucketCounters, Carrier, Ended, Operation, Requests, SlowRequest};
 use tenfour_ops::now_ms;
 use tenfour_ops::refusal::Refusal;
 use tenfour_outbound::percent::percent_encode;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tenfour_metadata::api::Config;
 use tenfour_types::BucketName;
 use tenfour_types::native::{self, Answer, Request, Versions};
 

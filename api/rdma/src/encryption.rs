@@ -3,12 +3,12 @@
 //! Invariant: a client's key is taken over an encrypted connection alone.
 
 use crate::context::Context;
+use tenfour_encryption::DataKey;
 use tenfour_kms::{Asked, CustomerKey};
 use tenfour_ops::encryption::asked::{self, AES256, OWN, is_about, two_modes};
 use tenfour_ops::facts;
 use tenfour_ops::refusal::Refusal;
 use tenfour_ops::requester::Wants;
-use tenfour_encryption::DataKey;
 use tenfour_types::Headers;
 use tenfour_types::native::{self, Request};
 

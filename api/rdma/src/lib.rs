@@ -29,10 +29,10 @@ mod users;
 
 pub use server::{DoorError, DoorStatus, RdmaServer};
 
-use tenfour_ops::audit::AuditLog;
-use tenfour_ops::counters::Requests;
 use std::sync::Arc;
 use std::time::Duration;
+use tenfour_ops::audit::AuditLog;
+use tenfour_ops::counters::Requests;
 use tenfour_rdma::{ListenAt, Tunables};
 use tenfour_types::WireEncryption;
 

@@ -3,12 +3,12 @@
 use crate::context::{Asked, Context};
 use crate::following::Following;
 use crate::objects::asking;
+use tenfour_metadata_client::api::ListEntry;
+use tenfour_metadata_client::api::index::{self, VersionListEntry};
 use tenfour_ops::listing::{self, Page};
 use tenfour_ops::refusal::Refusal;
 use tenfour_ops::requester::Wants;
 use tenfour_ops::transfer::SourceError;
-use tenfour_metadata::api::ListEntry;
-use tenfour_metadata::api::index::{self, VersionListEntry};
 use tenfour_types::limits::{KEY_BYTES_MAX, LIST_KEYS_MAX};
 use tenfour_types::native::{
     Answer, BODY_BYTES_MAX, Entry, From, LIST_WINDOW_MAX, ToClient, VersionEntry, Versions,

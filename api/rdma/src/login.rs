@@ -4,18 +4,18 @@
 //! the metadata service whether the cached users are old. Only who has proved to know the secret key of temporary credentials hears that they have
 //! expired.
 
-use tenfour_ops::refusal::Refusal;
-use tenfour_ops::requester::Requester;
-use tenfour_ops::users::Refresher;
-use tenfour_ops::{Backend, OpError, now_ms};
-use tenfour_ops::sessions::{self, TokenError};
-use tenfour_ops::transfer::AccessError;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_access::Session;
 use tenfour_access::session::SessionOf;
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
+use tenfour_ops::refusal::Refusal;
+use tenfour_ops::requester::Requester;
+use tenfour_ops::sessions::{self, TokenError};
+use tenfour_ops::transfer::AccessError;
+use tenfour_ops::users::Refresher;
+use tenfour_ops::{Backend, OpError, now_ms};
 use tenfour_rdma::{Connection, ConnectionError, OperationError, Received};
 use tenfour_types::native::login::{Carrier, Secrets, SigningKey, day_number};
 use tenfour_types::native::{self, Greeting, LOGIN_DEADLINE_MS, Login, LoginAnswer, SessionKeys};

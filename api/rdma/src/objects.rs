@@ -4,7 +4,9 @@ use crate::body::{Body, Expected};
 use crate::context::{Asked, Context, Last};
 use crate::encryption;
 use crate::memory::Permit;
+use std::collections::VecDeque;
 use tenfour_kms::CustomerKey;
+use tenfour_metadata_client::api::{Precondition, index as metadata};
 use tenfour_ops::conditions::{Conditions, IfRange, Tag};
 use tenfour_ops::delete::{self, Deleted, Deletion};
 use tenfour_ops::encryption::{Encrypting, tells_checksums, told};
@@ -12,10 +14,8 @@ use tenfour_ops::headers::{check_size, is_kept};
 use tenfour_ops::reading::{self, Known, Opened};
 use tenfour_ops::refusal::{Refusal, slow_down};
 use tenfour_ops::requester::Wants;
-use tenfour_ops::{OpError, actions, attributes, facts, retention};
 use tenfour_ops::transfer::{Destination, ReadError, Reading, Sink, Stored, Summary, Wanted};
-use std::collections::VecDeque;
-use tenfour_metadata::api::{Precondition, index as metadata};
+use tenfour_ops::{OpError, actions, attributes, facts, retention};
 use tenfour_rdma::{Buffer, Completion, OperationError, Remote};
 use tenfour_types::limits::PARTS_MAX;
 use tenfour_types::native::{
@@ -27,11 +27,7 @@ use tenfour_types::{BucketName, ChecksumKind, Headers, ObjectKey, VersionRef};
 const DEFAULT_KIND: ChecksumKind = ChecksumKind::Crc64Nvme;
 
 /// Who asks, for which bucket.
-pub(super) fn wants(
-    context: &Context,
-    bucket: &str,
-    expected_owner: Option<&str>,
-) -> Result<Wants, Refusal> {
+pub(super) fn wants(context: &Context, bucket: &str, expected_owner: Option<&str>) -> Result<Wants, Refusal> {
     let name =
         BucketName::new(bucket).map_err(|error| Refusal::new("InvalidBucketName", error.to_string()))?;
     Ok(context.requester.wants(name, expected_owner))

@@ -1,17 +1,17 @@
 //! The listening end: lets so many in, gives each its memory, and sees the sessions to their end.
 
-use futures::future::BoxFuture;
 use crate::context::Shared;
 use crate::login::{LoginError, Logins};
 use crate::memory::{ClientMemory, Memory, share_of};
 use crate::session::{Session, told_to_stop};
 use crate::users::{Users, follow};
 use crate::{DOOR_BYTES_MIN, RdmaConfig};
-use tenfour_ops::Backend;
-use tenfour_ops::key_uses::KeyUses;
+use futures::future::BoxFuture;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use tenfour_ops::Backend;
+use tenfour_ops::key_uses::KeyUses;
 use tenfour_rdma::{
     Connection, Endpoint, Incoming, ListenError, Listener, OpenError, UnauthenticatedPeer,
     UnauthenticatedPeers,
@@ -186,7 +186,7 @@ impl Entering {
         self,
         incoming: Incoming,
         mut stopped: watch::Receiver<bool>,
-        config: watch::Receiver<Arc<tenfour_metadata::api::Config>>,
+        config: watch::Receiver<Arc<tenfour_metadata_client::api::Config>>,
     ) {
         let Ok(theirs) = Greeting::decode(incoming.private_data()) else {
             tracing::debug!("a client of another protocol or version was rejected");

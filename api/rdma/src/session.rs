@@ -10,13 +10,13 @@ use crate::following::{Following, Follows};
 use crate::login::{Client, expired};
 use crate::memory::{ClientMemory, Lender};
 use crate::slots::Slots;
-use tenfour_ops::refusal::{Refusal, Retry, slow_down};
 use parking_lot::Mutex;
 use std::collections::hash_map::Entry;
 use std::net::{IpAddr, Ipv4Addr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
+use tenfour_ops::refusal::{Refusal, Retry, slow_down};
 use tenfour_rdma::{Connection, ConnectionError, OperationError, Provider, Received};
 use tenfour_types::native::{
     self, Answer, CustomerKey, FrameError, GATEWAY_STOPS, How, Opener, Operation, REQUESTS_MAX, Request,

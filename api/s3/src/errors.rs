@@ -1,10 +1,10 @@
 //! The errors of the operations ([`tenfour_ops::refusal`]) and of HTTP itself as the S3 library wants them.
 
-pub use tenfour_ops::refusal::Refusal;
 use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue};
 use s3s::{S3Error, S3ErrorCode};
 use std::borrow::Cow;
+pub use tenfour_ops::refusal::Refusal;
 
 impl From<Refusal> for S3Error {
     fn from(refusal: Refusal) -> Self {
@@ -57,9 +57,9 @@ pub const REGION: &str = "x-amz-bucket-region";
 mod tests {
     use super::*;
     use tenfour_kms::KeyError;
+    use tenfour_metadata_client::api::ClusterRefusal;
     use tenfour_ops::OpError;
     use tenfour_ops::transfer::{AccessError, ReadError, SourceError, WriteError};
-    use tenfour_metadata::api::ClusterRefusal;
 
     fn status(error: impl Into<Refusal>) -> (String, u16) {
         let error = s3(error);

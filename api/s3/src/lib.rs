@@ -25,14 +25,14 @@ pub use server::proxies::{Proxies, ProxiesError};
 pub use server::readiness::{HEALTH_PATH, READY_PATH};
 pub use server::tls::{TlsError, TlsFiles};
 
-use tenfour_ops::audit::AuditLog;
-use tenfour_ops::audit::buckets::DELIVER_EVERY;
-use tenfour_ops::counters::{Counters, Requests};
-use tenfour_api_rdma::token::TokenConfig;
-use tenfour_ops::trace::Tracer;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
+use tenfour_api_rdma::token::TokenConfig;
+use tenfour_ops::audit::AuditLog;
+use tenfour_ops::audit::buckets::DELIVER_EVERY;
+use tenfour_ops::counters::{Counters, Requests};
+use tenfour_ops::trace::Tracer;
 
 /// Connections at once, unless said otherwise.
 pub const CONNECTIONS_DEFAULT: usize = 1024;

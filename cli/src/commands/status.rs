@@ -20,9 +20,9 @@ use numbers::UsedNumbers;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use tenfour_kms::keyring::Keyring;
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::Config;
 use tenfour_ops::dates::iso_date;
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::Config;
 use tenfour_placement::{Node, NodeState};
 use tenfour_types::{NodeId, TargetId};
 

@@ -5,8 +5,8 @@ use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use std::collections::BTreeMap;
 use std::fmt;
+use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_ops::counters::{BucketFigures, RequestFigures};
-use tenfour_metadata::api::cluster::ClusterStatus;
 use tenfour_types::figures::{BOUNDS_MICROS, DiskFigures, ReplicaFigures, Times};
 
 /// Times that were counted elsewhere.

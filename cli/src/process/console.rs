@@ -4,13 +4,13 @@ use crate::config::{GatewayFile, SignInSection};
 use crate::hosts::to_listen;
 use anyhow::{Context, Result};
 use std::net::SocketAddr;
-use std::time::Duration;
-use tenfour_gateway::Gateway;
 use std::sync::Arc;
+use std::time::Duration;
 use tenfour_admin::AdminConfig;
-use tenfour_s3::{HttpConfig, Server};
 use tenfour_admin::console::ConsoleConfig;
 use tenfour_api_rdma::token::TokenConfig;
+use tenfour_gateway::Gateway;
+use tenfour_s3::{HttpConfig, Server};
 use tenfour_types::Scaled;
 use tokio::time::sleep;
 
@@ -20,7 +20,12 @@ const CONNECTIONS_MAX: usize = 256;
 const TRIED_EVERY: Duration = Duration::from_secs(5);
 
 /// How the console is served, where it is wanted: as S3 is at `s3`, but for its port. Hosts name no buckets there.
-pub fn config(file: &GatewayFile, s3: &HttpConfig, admin: &AdminConfig, port: u16) -> Result<Option<(HttpConfig, AdminConfig)>> {
+pub fn config(
+    file: &GatewayFile,
+    s3: &HttpConfig,
+    admin: &AdminConfig,
+    port: u16,
+) -> Result<Option<(HttpConfig, AdminConfig)>> {
     let Some(listen) = &file.console else { return Ok(None) };
     let sign_in = file.sign_in.iter().map(SignInSection::config).collect::<Result<_>>()?;
     let http = HttpConfig {

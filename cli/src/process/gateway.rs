@@ -3,7 +3,6 @@
 //! The port comes first, the lease last: a gateway that cannot start has disturbed nobody, not even another one of its name. And the lease is
 //! given back however the process ends in order, also when it was asked to while it started.
 
-use std::sync::Arc;
 use super::codec::{self, Encoder};
 use super::console;
 use super::showing::Showing;
@@ -17,20 +16,21 @@ use crate::hosts::{parse_ip, to_listen, to_listen_for_others};
 use crate::units::Period;
 use anyhow::{Context, Result, bail};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
-use tenfour_ops::audit::AuditLog;
 use tenfour_admin::AdminConfig;
-use tenfour_outbound::events::EventsConfig;
-use tenfour_s3::{Entrance, HttpConfig, Server, SigV2};
-use tenfour_kms::KeysConfig;
-use tenfour_ops::encryption::EncryptionRules;
-use tenfour_ops::requester::directory;
 use tenfour_api_rdma::token::TokenConfig;
 use tenfour_api_rdma::{DOOR_BYTES_MIN, RdmaConfig, RdmaServer};
-use tenfour_ops::trace::Tracer;
 use tenfour_gateway::{EtagKind, Gateway, GatewayConfig};
-use tenfour_metadata::ConfigScope;
+use tenfour_kms::KeysConfig;
+use tenfour_metadata_client::ConfigScope;
+use tenfour_ops::audit::AuditLog;
+use tenfour_ops::encryption::EncryptionRules;
+use tenfour_ops::requester::directory;
+use tenfour_ops::trace::Tracer;
+use tenfour_outbound::events::EventsConfig;
 use tenfour_rdma::{Endpoint, Fabric, Provider};
+use tenfour_s3::{Entrance, HttpConfig, Server, SigV2};
 use tenfour_types::{HostPort, Scaled};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -125,7 +125,13 @@ struct Doors {
     rdma: Option<RdmaServer>,
 }
 
-async fn open(file: &GatewayFile, entrance: Entrance, http: HttpConfig, admin: &AdminConfig, gateway: &Gateway) -> Result<Doors> {
+async fn open(
+    file: &GatewayFile,
+    entrance: Entrance,
+    http: HttpConfig,
+    admin: &AdminConfig,
+    gateway: &Gateway,
+) -> Result<Doors> {
     // Parse all users now, so that the first requests do not wait for it.
     directory(&gateway.metadata().config());
     let audit = http.audit.clone();

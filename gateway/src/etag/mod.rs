@@ -13,14 +13,14 @@
 mod lanes;
 mod plain;
 
-use tenfour_ops::counters::Counters;
 use crate::memory::buffer_pool::PooledBuffer;
 use crate::stripe::{Addressed, Encoded};
-use tenfour_ops::transfer::{Digested, Source};
 use plain::PlainText;
 use std::sync::Arc;
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_erasure::{Md5, block_sums, crc64, crc64_combine};
+use tenfour_ops::counters::Counters;
+use tenfour_ops::transfer::{Digested, Source};
 use tenfour_rdma::Frozen;
 use tenfour_types::ETag;
 use tenfour_types::limits::DATA_SHARDS;

@@ -5,18 +5,18 @@
 //! uncommitted stripes, which are collected; the next run skips what is already encrypted.
 
 use crate::gateway::Gateway;
+use crate::put::Durable;
+use std::time::Duration;
 use tenfour_kms::Asked;
+use tenfour_metadata_client::api::IndexCommand;
+use tenfour_metadata_client::api::index::{EncryptedCopy, VersionEntry, VersionListEntry};
 use tenfour_ops::copy::Relay;
 use tenfour_ops::encryption::Encrypting;
 use tenfour_ops::encryption::by_default::Rule;
 use tenfour_ops::listing::{self, Page};
 use tenfour_ops::requester::Wants;
-use tenfour_ops::{Backend as _, OpError, reading};
-use crate::put::Durable;
 use tenfour_ops::transfer::{OpenBucket, ReadError, Wanted};
-use std::time::Duration;
-use tenfour_metadata::api::IndexCommand;
-use tenfour_metadata::api::index::{EncryptedCopy, VersionEntry, VersionListEntry};
+use tenfour_ops::{Backend as _, OpError, reading};
 use tenfour_types::level::ENCRYPT_IN_PLACE;
 use tenfour_types::limits::{LIST_KEYS_MAX, PUT_BYTES_MAX};
 use tenfour_types::{Checksum, ObjectKey, Scaled, VersionRef};
@@ -175,7 +175,8 @@ impl Gateway {
             if reading.manifest.version != source {
                 return Err(OpError::PreconditionFailed);
             }
-            let mut relay = Relay::new(Box::new(reading.body), size, checksums.iter().map(|sum| sum.kind).collect());
+            let mut relay =
+                Relay::new(Box::new(reading.body), size, checksums.iter().map(|sum| sum.kind).collect());
             let outcome = self.write_stripes(group, &mut encrypting.seal(&mut relay)).await;
             let (summary, durable) = outcome.map_err(|error| relay.cause_of(error))?;
             // The plaintext is about to be released, and it is the only other copy.

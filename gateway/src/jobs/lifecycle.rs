@@ -9,17 +9,17 @@
 mod removal;
 mod round;
 
-use crate::jobs::duties::unreadable;
 use crate::gateway::Gateway;
-use tenfour_ops::lifecycle::{KnownRules, midnight_before};
+use crate::jobs::duties::unreadable;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use removal::Ruled;
 use round::Round;
 use std::time::Duration;
-use tenfour_metadata::MetadataError;
-use tenfour_metadata::api::index::LifecycleRound;
-use tenfour_metadata::api::{IndexAnswer, IndexQuery};
+use tenfour_metadata_client::MetadataError;
+use tenfour_metadata_client::api::index::LifecycleRound;
+use tenfour_metadata_client::api::{IndexAnswer, IndexQuery};
+use tenfour_ops::lifecycle::{KnownRules, midnight_before};
 use tenfour_types::{BucketId, MetaGroupId, Scaled};
 use thiserror::Error;
 use tokio::sync::Semaphore;

@@ -7,23 +7,23 @@
 //! While the disks are nearly full nothing is: the old places become free later than the new ones are taken.
 
 use crate::commit::{CommitError, QueryError};
-use tenfour_ops::counters::count;
-use crate::jobs::duties::unreadable;
 use crate::gateway::Gateway;
-use tenfour_kms::KeyError;
+use crate::jobs::duties::unreadable;
 use crate::pack::{Placed, Placing, SMALL_BYTES_MAX, Small, is_full};
-use tenfour_ops::transfer::{AccessError, Authorise, OpenBucket, ReadError, Sink as _, Wanted, WriteError};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tenfour_erasure::crc64;
-use tenfour_metadata::MetadataError;
-use tenfour_metadata::api::cluster::ClusterStatus;
-use tenfour_metadata::api::index::{RepackPage, Repackable};
-use tenfour_metadata::api::{
+use tenfour_kms::KeyError;
+use tenfour_metadata_client::MetadataError;
+use tenfour_metadata_client::api::cluster::ClusterStatus;
+use tenfour_metadata_client::api::index::{RepackPage, Repackable};
+use tenfour_metadata_client::api::{
     Bucket, ClusterAnswer, ClusterQuery, Config, IndexAnswer, IndexCommand, IndexQuery,
 };
+use tenfour_ops::counters::count;
+use tenfour_ops::transfer::{AccessError, Authorise, OpenBucket, ReadError, Sink as _, Wanted, WriteError};
 use tenfour_types::level::REPACKING;
 use tenfour_types::{BucketId, ChecksumKind, MetaGroupId, VersionRef};
 use thiserror::Error;

@@ -9,10 +9,10 @@ use super::rest::Rest;
 use crate::etag::EtagOf;
 use crate::shared::Shared;
 use crate::stripe::{Filling, StripeError};
-use tenfour_ops::transfer::{Source, SourceError, WriteError};
 use std::sync::atomic::Ordering;
 use tenfour_encryption::{PLAIN_BYTES, SEAL_BYTES, Sealer};
 use tenfour_erasure::geometry::StripeGeometry;
+use tenfour_ops::transfer::{Source, SourceError, WriteError};
 use tenfour_rdma::Buffer;
 use tokio::time::Instant;
 

@@ -7,11 +7,11 @@
 use super::bug;
 use crate::memory::Memory;
 use crate::stripe::{Filling, StripeError};
-use tenfour_ops::transfer::{Source, SourceError, WriteError};
 use std::pin::pin;
 use std::time::Duration;
 use tenfour_encryption::{plain_bytes, stored_bytes};
 use tenfour_erasure::geometry::StripeGeometry;
+use tenfour_ops::transfer::{Source, SourceError, WriteError};
 use tenfour_rdma::Buffer;
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tokio::time::{Instant, timeout};

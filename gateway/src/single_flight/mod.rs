@@ -9,7 +9,6 @@ mod rounds;
 
 pub(crate) use reads::SharedRead;
 
-use tenfour_ops::counters::{Counters, count};
 use crate::gather::GatherError;
 use crate::shared::Shared;
 use reads::Reads;
@@ -17,9 +16,10 @@ use rounds::Rounds;
 use std::hash::{Hash, Hasher};
 use std::ops::Range;
 use std::sync::Arc;
-use tenfour_metadata::api::IndexQuery;
-use tenfour_metadata::api::index::IndexAnswerAt;
-use tenfour_metadata::{Lease, MetadataError, ReadTicket};
+use tenfour_metadata_client::api::IndexQuery;
+use tenfour_metadata_client::api::index::IndexAnswerAt;
+use tenfour_metadata_client::{Lease, MetadataError, ReadTicket};
+use tenfour_ops::counters::{Counters, count};
 use tenfour_types::{MetaGroupId, StripeRow};
 
 /// What the requests of one gateway share. A clone is the same.

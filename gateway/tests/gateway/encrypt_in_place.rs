@@ -10,13 +10,13 @@ use std::time::Duration;
 use tenfour_encryption::DataKey;
 use tenfour_gateway::commit::CommitError;
 use tenfour_gateway::jobs::encrypt::{Progress, Scope};
+use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_kms::KeysConfig;
 use tenfour_kms::master::MasterKeys;
+use tenfour_metadata_client::api::index::EncryptedCopy;
+use tenfour_metadata_client::api::{IndexAnswer, IndexCommand, IndexQuery, IndexRefusal};
 use tenfour_ops::requester::{Requester, Wants};
 use tenfour_ops::transfer::{OpenBucket, Wanted};
-use tenfour_gateway::{Gateway, GatewayConfig};
-use tenfour_metadata::api::index::EncryptedCopy;
-use tenfour_metadata::api::{IndexAnswer, IndexCommand, IndexQuery, IndexRefusal};
 use tenfour_types::{BucketName, Encryption, EncryptionKind, ObjectKey, StripeId, VersionRef};
 use tokio::time::{sleep, timeout};
 

@@ -1,10 +1,10 @@
 //! Who may do what, over two gateways of a real cluster, and over RDMA.
 
+use crate::support::front::open_http;
 use crate::support::harness::Cluster;
 use crate::support::scripts;
-use crate::support::front::open_http;
+use tenfour_metadata_client::api::{ClusterCommand, User};
 use tenfour_s3::HttpConfig;
-use tenfour_metadata::api::{ClusterCommand, User};
 
 const ROOT: (&str, &str) = ("root", "secret");
 const USERS: [(&str, &str); 2] = [("ALICE", "alice-secret-key"), ("BOB", "bob-secret-key")];

@@ -1,12 +1,12 @@
 //! The HTTP front over a real gateway, real nodes and real metadata replicas, all in this process.
 
 use crate::support::client::{Answer, Call};
+use crate::support::front::open_http;
 use crate::support::front::serve;
 use crate::support::harness::{Cluster, assert_same, pattern, put, round_trip};
 use hyper::StatusCode;
 use std::net::SocketAddr;
 use std::time::Duration;
-use crate::support::front::open_http;
 use tenfour_s3::HttpConfig;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

@@ -1,16 +1,16 @@
 //! Requests as real clients send them, and botocore's whole model of S3, over a real cluster.
 
+use crate::support::front::open_http;
 use crate::support::harness::Cluster;
 use crate::support::scripts;
 use tenfour_encryption::DataKey;
 use tenfour_gateway::GatewayConfig;
-use crate::support::front::open_http;
-use tenfour_s3::{HttpConfig, SigV2};
 use tenfour_kms::KeysConfig;
 use tenfour_kms::master::MasterKeys;
+use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_ops::encryption::EncryptionRules;
 use tenfour_ops::now_ms;
-use tenfour_metadata::api::ClusterCommand;
+use tenfour_s3::{HttpConfig, SigV2};
 
 /// Not us-east-1, so that clients have a region to discover.
 const REGION: &str = "eu-test-1";

@@ -14,14 +14,14 @@ use std::sync::Arc;
 use tenfour_client::native::{CompleteOptions, Error, GetOptions, PutOptions};
 use tenfour_encryption::DataKey;
 use tenfour_gateway::GatewayConfig;
-use tenfour_s3::{HttpConfig, Proxies};
 use tenfour_kms::KeysConfig;
 use tenfour_kms::home::change;
 use tenfour_kms::master::MasterKeys;
+use tenfour_metadata_client::api::{ClusterCommand, User};
 use tenfour_ops::Backend as _;
 use tenfour_ops::encryption::EncryptionRules;
-use tenfour_metadata::api::{ClusterCommand, User};
 use tenfour_rdma::Provider;
+use tenfour_s3::{HttpConfig, Proxies};
 use tenfour_types::Headers;
 use tenfour_types::native::NamedPart;
 

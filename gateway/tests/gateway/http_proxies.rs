@@ -5,10 +5,10 @@ use crate::support::model::Model;
 use crate::support::{ALICE, World};
 use hyper::StatusCode;
 use std::sync::Arc;
+use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_ops::audit::{AuditConfig, AuditLog, AuditTarget, FileTarget, OnFailure};
-use tenfour_s3::{HttpConfig, Proxies};
 use tenfour_ops::requester::POLICY;
-use tenfour_metadata::api::cluster::BucketSettings;
+use tenfour_s3::{HttpConfig, Proxies};
 
 /// Nobody reads but over TLS and from this network.
 const FENCED: &str = r#"{"Version": "2012-10-17", "Statement": [

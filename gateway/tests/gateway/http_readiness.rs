@@ -1,13 +1,13 @@
 //! What load balancers are told, over a real gateway, nodes and metadata replicas, all in this process.
 
 use crate::support::client::send;
+use crate::support::front::open_http;
 use crate::support::harness::Cluster;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{Request, StatusCode};
 use std::net::SocketAddr;
 use std::time::Duration;
-use crate::support::front::open_http;
 use tenfour_s3::{Entrance, HEALTH_PATH, HttpConfig, READY_PATH};
 use tokio::time::{Instant, sleep};
 

@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 use tenfour_access::Session;
 use tenfour_access::session::SessionOf;
 use tenfour_client::native::{Client, ClientConfig, Error, GetOptions, PutOptions};
-use tenfour_ops::{Backend as _, now_ms};
+use tenfour_metadata_client::api::cluster::IdentityChange;
+use tenfour_metadata_client::api::{ClusterCommand, Config, User};
 use tenfour_ops::sessions::{self, KEY_DOCUMENT, new_key_document};
-use tenfour_metadata::api::cluster::IdentityChange;
-use tenfour_metadata::api::{ClusterCommand, Config, User};
+use tenfour_ops::{Backend as _, now_ms};
 use tenfour_rdma::Provider;
 use tokio::time::sleep;
 

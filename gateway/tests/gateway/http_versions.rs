@@ -1,13 +1,13 @@
 //! Versions of objects over a real gateway, real nodes and real metadata replicas, as boto3 sees them.
 
 use crate::support::client::{Answer, Call};
+use crate::support::front::open_http;
 use crate::support::harness::Cluster;
 use hyper::StatusCode;
 use std::net::SocketAddr;
 use std::process::{Command, Output};
 use std::time::Duration;
 use tenfour_gateway::Gateway;
-use crate::support::front::open_http;
 use tenfour_s3::HttpConfig;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;

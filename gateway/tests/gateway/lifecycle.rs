@@ -1,17 +1,17 @@
 //! What expires by a bucket's rules, with a real gateway, real nodes and real metadata replicas, and days that last seconds.
 
 use crate::http_front::{has_boto3, text};
+use crate::support::front::open_http;
 use crate::support::harness::{Cluster, put, read};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-use crate::support::front::open_http;
-use tenfour_s3::HttpConfig;
+use tenfour_gateway::Gateway;
+use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, ObjectLock};
+use tenfour_metadata_client::api::index::LifecycleRound;
+use tenfour_metadata_client::api::{ClusterCommand, Envelope, IndexAnswer, IndexCommand, IndexQuery};
 use tenfour_ops::lifecycle::{DOCUMENT, Expiration, Lifecycle, Rule};
 use tenfour_ops::transfer::Wanted;
-use tenfour_gateway::Gateway;
-use tenfour_metadata::api::cluster::{BucketChange, BucketSettings, ObjectLock};
-use tenfour_metadata::api::index::LifecycleRound;
-use tenfour_metadata::api::{ClusterCommand, Envelope, IndexAnswer, IndexCommand, IndexQuery};
+use tenfour_s3::HttpConfig;
 use tenfour_types::{BucketName, CommandId, ConfigVersion, LeaseId, MetaGroupId, ObjectKey, Versioning};
 use tokio::time::{sleep, timeout};
 
@@ -50,7 +50,13 @@ async fn boto3_finds_that_everything_expires_as_its_rules_say() {
     let server = open_http(gateway.clone(), config).await.unwrap();
     let mut command = tokio::process::Command::new("python3");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/s3_lifecycle.py"));
-    command.args([&format!("http://{}", server.local_addr()), "root", "secret", "--day", &DAY.as_secs().to_string()]);
+    command.args([
+        &format!("http://{}", server.local_addr()),
+        "root",
+        "secret",
+        "--day",
+        &DAY.as_secs().to_string(),
+    ]);
     let serving = tokio::spawn(server.run(std::future::pending()));
     let output = tokio::select! {
         output = timeout(Duration::from_secs(110), command.kill_on_drop(true).output()) => output,

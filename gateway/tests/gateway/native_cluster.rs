@@ -3,6 +3,7 @@
 
 use crate::support::client::Call;
 use crate::support::door::{self, Door};
+use crate::support::front::open_http;
 use crate::support::harness::{Cluster, pattern};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -11,10 +12,9 @@ use tenfour_client::native::{
     GetOptions, Headers, ListOptions, NamedPart, Precondition, PutMode, PutOptions, Range, Tag,
 };
 use tenfour_gateway::Gateway;
-use crate::support::front::open_http;
-use tenfour_s3::HttpConfig;
-use tenfour_metadata::api::{ClusterCommand, User};
+use tenfour_metadata_client::api::{ClusterCommand, User};
 use tenfour_rdma::Provider;
+use tenfour_s3::HttpConfig;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;

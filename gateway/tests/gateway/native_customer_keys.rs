@@ -14,10 +14,10 @@ use tenfour_client::native::{
     PutOptions, Range, WireEncryption,
 };
 use tenfour_gateway::GatewayConfig;
+use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_ops::Backend as _;
 use tenfour_ops::encryption::EncryptionRules;
 use tenfour_ops::requester::POLICY;
-use tenfour_metadata::api::cluster::BucketSettings;
 use tenfour_rdma::Provider;
 use tenfour_types::native::{Operation, Read, Request, ToClient, ToGateway};
 

@@ -1,7 +1,6 @@
 //! Questions to a key service over HTTP: a few attempts, each with an end, and none for a moment after all have failed.
 
 use super::super::KeyError;
-use tenfour_outbound::tls_client::{self, TlsClientError};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
@@ -13,6 +12,7 @@ use parking_lot::Mutex;
 use std::error::Error as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
+use tenfour_outbound::tls_client::{self, TlsClientError};
 use tenfour_types::Scaled as _;
 use thiserror::Error;
 use tokio::sync::Semaphore;

@@ -3,12 +3,12 @@
 use super::super::answer::ApiError;
 use super::super::call::Parameters;
 use super::{invalid, limit};
-use tenfour_kms::keyring::Keyring;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::Config;
+use tenfour_kms::keyring::Keyring;
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::Config;
 use tenfour_report::ReportError;
 use tenfour_report::overview::{Look, Overview};
 use tenfour_report::usage::{self, Held};

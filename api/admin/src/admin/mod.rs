@@ -10,9 +10,6 @@ mod route;
 use crate::answer::ApiError;
 use crate::call::Call;
 use crate::{Api, caller, form, signed};
-use tenfour_ops::audit::AuditLog;
-use tenfour_ops::explain::{Asked, explain};
-use tenfour_ops::requester::{Arrival, Verdict, directory};
 use cluster::Overviews;
 use hyper::StatusCode;
 use hyper::body::Incoming;
@@ -27,7 +24,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 use tenfour_access::{Identity, PrincipalKind};
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
+use tenfour_ops::audit::AuditLog;
+use tenfour_ops::explain::{Asked, explain};
+use tenfour_ops::requester::{Arrival, Verdict, directory};
 
 /// What the paths of all versions begin with.
 pub const PREFIX: &str = "/-/admin/";
@@ -71,12 +71,7 @@ impl<E: Into<ApiError>> From<E> for Failure {
 }
 
 /// Answers a request.
-pub async fn answer(
-    api: &Api,
-    parts: &mut Parts,
-    body: Incoming,
-    arrival: Arrival,
-) -> HttpResponse {
+pub async fn answer(api: &Api, parts: &mut Parts, body: Incoming, arrival: Arrival) -> HttpResponse {
     let answered = async {
         let form = form::read_json(parts, body, &api.memory).await?;
         let sent = form.bytes.clone();

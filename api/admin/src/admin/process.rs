@@ -4,11 +4,11 @@ use super::super::Api;
 use super::super::answer::ApiError;
 use super::super::call::Parameters;
 use super::limit;
-use tenfour_ops::audit::{AuditLog, REMEMBERED_MAX};
-use tenfour_ops::counters::EndedRequests;
-use tenfour_ops::{Operated};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use tenfour_ops::Operated;
+use tenfour_ops::audit::{AuditLog, REMEMBERED_MAX};
+use tenfour_ops::counters::EndedRequests;
 
 /// Requests in an answer, unless said otherwise.
 const REQUESTS_USUAL: usize = 200;

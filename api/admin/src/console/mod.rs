@@ -8,9 +8,7 @@ mod sign_in;
 pub use crate::sts::oidc::code_flow::Client;
 pub use sign_in::SignInConfig;
 
-use tenfour_s3::HttpConfig;
 use crate::sts::oidc::Issuers;
-use tenfour_s3::query::Query;
 use hyper::header::{
     ACCEPT, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HeaderName,
     HeaderValue, IF_NONE_MATCH, LOCATION, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,
@@ -21,6 +19,8 @@ use s3s::{Body, HttpResponse};
 use serde_json::json;
 use sign_in::SignIn;
 use tenfour_console::Asset;
+use tenfour_s3::HttpConfig;
+use tenfour_s3::query::Query;
 
 /// Where the pages are.
 const PAGES: &str = "/-/console/";
@@ -59,13 +59,7 @@ impl Console {
             "region": http.region, "s3": { "port": config.s3_port, "tls": http.tls.is_some() },
             "providers": config.sign_in.iter().map(provider).collect::<Vec<_>>(),
         });
-        Self {
-            facts: facts.to_string(),
-            sign_in: SignIn::new(
-                &config.sign_in,
-                issuers,
-            ),
-        }
+        Self { facts: facts.to_string(), sign_in: SignIn::new(&config.sign_in, issuers) }
     }
 
     /// The answer to a browser that wants a page; `None` for what is S3's, or the API's. `is_tls`: the browser spoke TLS.

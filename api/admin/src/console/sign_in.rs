@@ -6,10 +6,10 @@
 use super::{Client, PAGES, redirect};
 use crate::sts::oidc::Issuers;
 use crate::sts::oidc::code_flow::{Attempt, SignInError};
-use tenfour_s3::query::{Query, percent_decode, percent_encode};
 use hyper::header::{COOKIE, HOST, HeaderValue, SET_COOKIE};
 use hyper::http::request::Parts;
 use s3s::HttpResponse;
+use tenfour_s3::query::{Query, percent_decode, percent_encode};
 use tokio::sync::Semaphore;
 
 /// The cookie with the secret of an attempt.

@@ -4,12 +4,12 @@ use super::view::{Fresh, View};
 use crate::Api;
 use crate::answer::{ApiError, Xml};
 use crate::call::Call;
-use tenfour_ops::requester::{Requester, directory};
-use tenfour_ops::{Backend, OpError};
 use std::time::Duration;
 use tenfour_access::directory::{Changes, KeyChange};
-use tenfour_metadata::api::cluster::IdentityChange;
-use tenfour_metadata::api::{ClusterCommand, ClusterRefusal, Config, User};
+use tenfour_metadata_client::api::cluster::IdentityChange;
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal, Config, User};
+use tenfour_ops::requester::{Requester, directory};
+use tenfour_ops::{Backend, OpError};
 use tenfour_types::Scaled as _;
 use tokio::time::timeout;
 

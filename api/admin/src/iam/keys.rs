@@ -7,8 +7,8 @@ use super::users;
 use super::view::View;
 use crate::answer::{ApiError, Xml};
 use crate::call::Call;
-use tenfour_ops::{Backend, key_uses};
 use tenfour_access::directory::KeyView;
+use tenfour_ops::{Backend, key_uses};
 
 pub(super) fn create(view: &View<'_>) -> Changed {
     if view.is_about_root() {
@@ -76,11 +76,7 @@ pub(super) fn last_used(view: &View<'_>) -> Result<Xml, ApiError> {
 }
 
 /// Adds when the key that a call names was last used.
-pub(super) async fn with_last_use(
-    backend: &dyn Backend,
-    call: &Call,
-    answer: Xml,
-) -> Result<Xml, ApiError> {
+pub(super) async fn with_last_use(backend: &dyn Backend, call: &Call, answer: Xml) -> Result<Xml, ApiError> {
     let used = key_uses::last_use(backend, call.parameters.required("AccessKeyId")?).await?;
     let told = match used {
         Some(used) => Xml::default()

@@ -1,13 +1,13 @@
 //! Users, groups, roles and policies as answers show them.
 
 use crate::answer::Xml;
-use tenfour_s3::query::percent_encode;
-use tenfour_ops::dates::iso_date;
 use std::collections::BTreeMap;
 use tenfour_access::Directory;
 use tenfour_access::directory::{
     Document as _, Entity, Group, KeyView, ManagedPolicy, PolicyVersion, Role, User,
 };
+use tenfour_ops::dates::iso_date;
+use tenfour_s3::query::percent_encode;
 
 /// A date.
 pub fn date(seconds: u64) -> String {

@@ -5,8 +5,8 @@ use super::page::page;
 use super::show;
 use super::view::View;
 use crate::answer::{ApiError, Xml};
-use tenfour_ops::policy_check::unbound_deny;
 use tenfour_access::directory::{Document as _, User};
+use tenfour_ops::policy_check::unbound_deny;
 
 pub(super) fn create(view: &View<'_>) -> Changed {
     let boundary = view.get("PermissionsBoundary");

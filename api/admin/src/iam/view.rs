@@ -3,12 +3,12 @@
 use crate::answer::ApiError;
 use crate::call::Call;
 use crate::caller;
-use tenfour_ops::now_ms;
 use rand::RngExt as _;
 use std::collections::BTreeMap;
 use tenfour_access::directory::{Birth, Document, Holder, Naming, Role, User};
 use tenfour_access::{ACCOUNT, Context, Directory, Identity, PrincipalKind};
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
+use tenfour_ops::now_ms;
 
 const LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 const ALL: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";

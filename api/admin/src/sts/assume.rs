@@ -6,12 +6,12 @@ use super::super::call::{Call, Parameters};
 use super::super::caller;
 use super::asked::{self, SOURCE_IDENTITY, Tags, handed_on};
 use super::issue::{self, Issued, Wanted};
-use tenfour_ops::requester::{Verdict, directory};
-use tenfour_ops::sessions::Keys;
 use tenfour_access::directory::Document as _;
 use tenfour_access::session::SessionOf;
 use tenfour_access::{ACCOUNT, Context, Decision, Identity, Named, Request, Rules, builtin, decide};
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
+use tenfour_ops::requester::{Verdict, directory};
+use tenfour_ops::sessions::Keys;
 
 /// Longest session of who was in a role's session already, seconds.
 const CHAINED_SECONDS_MAX: u64 = 3600;

@@ -1,14 +1,14 @@
 //! Credentials are made here, and the secret that they come from when there is none yet.
 
 use super::super::answer::{ApiError, Xml};
-use tenfour_ops::dates::iso_date;
-use tenfour_ops::{Backend, OpError, now_ms};
-use tenfour_ops::sessions::{self, ACCESS_KEY_PREFIX, KEY_DOCUMENT, Keys, TOKEN_BYTES_MAX, new_key_document};
 use std::sync::Arc;
 use tenfour_access::Session;
 use tenfour_access::session::SessionOf;
-use tenfour_metadata::api::cluster::IdentityChange;
-use tenfour_metadata::api::{ClusterCommand, ClusterRefusal, Config};
+use tenfour_metadata_client::api::cluster::IdentityChange;
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal, Config};
+use tenfour_ops::dates::iso_date;
+use tenfour_ops::sessions::{self, ACCESS_KEY_PREFIX, KEY_DOCUMENT, Keys, TOKEN_BYTES_MAX, new_key_document};
+use tenfour_ops::{Backend, OpError, now_ms};
 
 /// How often the secret is tried to be made: each time somebody else changed who there is meanwhile.
 const ATTEMPTS_MAX: usize = 8;

@@ -7,10 +7,10 @@ use super::super::caller;
 use super::asked::{self, Tags};
 use super::assume::policies;
 use super::issue::{self, Wanted};
-use tenfour_ops::requester::directory;
-use tenfour_ops::{OpError};
 use tenfour_access::session::{SessionOf, UNAUTHORIZED_NAME};
 use tenfour_access::{ACCOUNT, PrincipalKind};
+use tenfour_ops::OpError;
+use tenfour_ops::requester::directory;
 
 const SECONDS_MIN: u64 = 900;
 const SECONDS_DEFAULT: u64 = 43_200;

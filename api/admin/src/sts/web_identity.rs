@@ -7,14 +7,14 @@ use super::asked::Tags;
 use super::assume::{Assuming, Wish};
 use super::issue;
 use super::oidc::{self, Claims, Untrusted, audiences, texts};
-use tenfour_ops::requester::directory;
-use tenfour_ops::{now_ms};
 use serde_json::Value;
 use std::borrow::Cow;
 use tenfour_access::condition_keys::SESSION_CLAIMS;
 use tenfour_access::directory::{Document as _, OidcProvider};
 use tenfour_access::{Identity, Principal};
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
+use tenfour_ops::now_ms;
+use tenfour_ops::requester::directory;
 
 /// Where a token has tags for the session.
 const TAGS: &str = "https://aws.amazon.com/tags";

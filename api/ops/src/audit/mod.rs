@@ -19,7 +19,6 @@ pub use recent::REMEMBERED_MAX;
 pub use record::Record;
 pub use syslog::{SyslogAddress, SyslogAddressError};
 
-use tenfour_outbound::events::{EventsConfigError, Token};
 use crate::requester::Entry;
 use buckets::BucketLogs;
 use parking_lot::Mutex;
@@ -29,6 +28,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tenfour_outbound::events::{EventsConfigError, Token};
 use tenfour_types::Scaled as _;
 use thiserror::Error;
 use tokio::task::JoinHandle;

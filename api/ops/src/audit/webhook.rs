@@ -5,9 +5,9 @@
 //! everything waits until somebody has mended that.
 
 use super::AuditError;
+use bytes::Bytes;
 use tenfour_outbound::events::webhook::Webhook;
 use tenfour_outbound::events::{SendError, Token};
-use bytes::Bytes;
 
 /// Most lines of one POST, bytes.
 const POST_BYTES_MAX: usize = 1 << 20;

@@ -1,12 +1,12 @@
 //! What clients ask for: in headers of HTTP, in fields of forms, or in what another protocol has in their place.
 
-use tenfour_kms::{Asked, CustomerKey};
 use crate::refusal::Refusal;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use std::collections::BTreeMap;
 use tenfour_encryption::DataKey;
 use tenfour_erasure::Md5;
+use tenfour_kms::{Asked, CustomerKey};
 
 /// `AES256` (SSE-S3) or `aws:kms` (SSE-KMS).
 pub const METHOD: &str = "x-amz-server-side-encryption";

@@ -1,9 +1,9 @@
 //! How a bucket's objects are encrypted when their requests say nothing of it.
 
-use tenfour_kms::Asked;
 use serde::{Deserialize, Serialize};
-use tenfour_metadata::api::Config;
-use tenfour_metadata::api::cluster::BucketSettings;
+use tenfour_kms::Asked;
+use tenfour_metadata_client::api::Config;
+use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::{BucketName, Level};
 
 /// The document of a bucket that says so.

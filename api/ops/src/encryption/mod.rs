@@ -16,13 +16,13 @@ pub mod told;
 use crate::attributes;
 use crate::refusal::Refusal;
 use crate::requester::Wants;
+use crate::transfer::{AccessError, Authorise, Destination, Reading, Source, Stored, WriteError};
 use crate::{Backend, OpError};
-use tenfour_kms::{Asked, CustomerKey, KeyError};
-use crate::transfer::{AccessError, Authorise, Destination, Reading, Sink as _, Source, Stored, WriteError};
 use by_default::Rule;
 use permission::KeyUse;
 use sealed::{Sealed, Unchanged};
 use tenfour_encryption::DataKey;
+use tenfour_kms::{Asked, CustomerKey, KeyError};
 use tenfour_types::level::VERSIONS;
 use tenfour_types::{BucketName, Encryption, EncryptionKind, Headers};
 
@@ -64,11 +64,7 @@ impl Encrypting {
         Self::make(backend, bucket, None).await
     }
 
-    async fn make(
-        backend: &dyn Backend,
-        bucket: &BucketName,
-        asked: Option<Asked>,
-    ) -> Result<Self, OpError> {
+    async fn make(backend: &dyn Backend, bucket: &BucketName, asked: Option<Asked>) -> Result<Self, OpError> {
         let config = backend.config();
         let (asked, followed) = match asked {
             Some(asked @ Asked::Customer(_)) => (asked, Some(admit_customer_key(backend, bucket).await?)),

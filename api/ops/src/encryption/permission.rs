@@ -1,11 +1,11 @@
 //! Keys of the keyring that are for those alone whom policies let use them, as with Amazon's KMS: beside what a request needs of S3.
 
-use tenfour_kms::Keys;
 use crate::requester::{Requester, Wants};
-use crate::{Backend, OpError};
 use crate::transfer::AccessError;
+use crate::{Backend, OpError};
 use std::sync::Arc;
-use tenfour_metadata::api::Config;
+use tenfour_kms::Keys;
+use tenfour_metadata_client::api::Config;
 use tenfour_types::Encryption;
 
 /// To store objects by a key.

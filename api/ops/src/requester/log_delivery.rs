@@ -2,12 +2,12 @@
 
 use super::base_context;
 use super::laws::Laws;
-use crate::stored_acls;
 use crate::actions::PUT_OBJECT;
 use crate::facts;
+use crate::stored_acls;
 use tenfour_access::acl::Of;
 use tenfour_access::{ACCOUNT, Principal, Request, matching};
-use tenfour_metadata::api::{Bucket, Config};
+use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_types::{BucketName, ObjectKey};
 
 /// Whether a bucket accepts a log object from the service `logging.s3.amazonaws.com`.
@@ -42,8 +42,12 @@ impl LogDelivery {
         let request =
             Request { principal: &principal, action: PUT_OBJECT, resource: &resource, context: &context };
         let matched = matching(laws.as_ref().and_then(|laws| laws.policy.as_ref()), &request);
-        let grant =
-            stored_acls::of_bucket(target, &settings).allows(Of::Bucket, (&principal, None), PUT_OBJECT, true);
+        let grant = stored_acls::of_bucket(target, &settings).allows(
+            Of::Bucket,
+            (&principal, None),
+            PUT_OBJECT,
+            true,
+        );
         if matched.iter().any(|statement| !statement.allows) {
             Self::Denied
         } else if grant.is_some() || !matched.is_empty() {

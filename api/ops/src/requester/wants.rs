@@ -2,18 +2,18 @@
 
 use super::laws::{Laws, PublicAccess, minds_tags};
 use super::{Arrival, Question, Requester, overwrite, rules_of};
-use crate::stored_acls;
 use crate::actions::{self, PUT_OBJECT, is_of_existing, is_of_initiator};
 use crate::facts::Fact;
-use crate::{Backend, OpError};
+use crate::stored_acls;
 use crate::transfer::{AccessError, Asker, Authorise};
+use crate::{Backend, OpError};
 use parking_lot::Mutex;
 use std::borrow::Cow;
 use std::sync::Arc;
 use tenfour_access::{ACCOUNT, Context, Decision, Identity, PrincipalKind, Rules, condition_keys};
-use tenfour_metadata::api::cluster::BucketSettings;
-use tenfour_metadata::api::index::EventKind;
-use tenfour_metadata::api::{Bucket, Config};
+use tenfour_metadata_client::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::index::EventKind;
+use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_types::{Attributes, BucketName};
 
 /// A request for a bucket, or for an object in it.

@@ -4,12 +4,12 @@
 
 use super::otlp::{Finished, message, spans};
 use super::{Parent, Trace};
-use tenfour_outbound::events::webhook::Webhook;
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tenfour_outbound::events::webhook::Webhook;
 use tenfour_types::Scaled as _;
 use thiserror::Error;
 use tokio::sync::Notify;

@@ -26,9 +26,6 @@ pub use outgoing::DeliverError;
 
 use crate::memory::{Lender, share_of};
 use crate::users::{Member, Users};
-use tenfour_ops::counters::TokenCounters;
-use tenfour_ops::refusal::{Refusal, slow_down};
-use tenfour_ops::transfer::Sink;
 use incoming::Pull;
 use memory::Way;
 use parking_lot::Mutex;
@@ -36,6 +33,9 @@ use sessions::{Connection, Lent, Sessions};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_ops::counters::TokenCounters;
+use tenfour_ops::refusal::{Refusal, slow_down};
+use tenfour_ops::transfer::Sink;
 use tenfour_rdma::{
     Admits, DynamicTarget, ForeignConfig, ForeignDomain, ForeignError, PairAddress, Pool, Provider, Tunables,
 };

@@ -6,9 +6,9 @@
 
 use super::super::memory::{Lender, Permit};
 use super::TokenRefusal;
+use std::collections::VecDeque;
 use tenfour_ops::refusal::Refusal;
 use tenfour_ops::transfer::{ReadError, Sink};
-use std::collections::VecDeque;
 use tenfour_rdma::{Buffer, ForeignCompletion, ForeignPair, OperationError, RemoteAddress};
 use tenfour_types::native::{CHUNK_BYTES, CHUNKS_OPEN_MAX};
 use thiserror::Error;

@@ -2,14 +2,14 @@
 
 use crate::errors::{self, Refusal};
 use crate::query::Query;
-use tenfour_ops::checksum::{self, header, name};
-use tenfour_ops::transient::{Transient, TransientKind};
-use tenfour_ops::transfer::SourceError;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::HeaderMap;
 use hyper::header::HeaderValue;
 use s3s::S3ErrorCode;
+use tenfour_ops::checksum::{self, header, name};
+use tenfour_ops::transfer::SourceError;
+use tenfour_ops::transient::{Transient, TransientKind};
 use tenfour_types::{Checksum, ChecksumKind};
 
 /// What the headers begin with that give a checksum.

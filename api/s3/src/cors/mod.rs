@@ -9,8 +9,6 @@ pub use rules::{DOCUMENT, Rules, check};
 
 use crate::errors::{self, Refusal, custom};
 use crate::request::host;
-use tenfour_ops::Backend;
-use tenfour_ops::users::Refresher;
 use hyper::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD, HeaderName,
     HeaderValue, ORIGIN, VARY,
@@ -21,6 +19,8 @@ use parking_lot::Mutex;
 use s3s::{Body, HttpResponse, S3ErrorCode};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_ops::Backend;
+use tenfour_ops::users::Refresher;
 use tenfour_types::BucketName;
 
 /// What answers depend on where there are rules: caches have to know it, also of answers to requests that name no origin.

@@ -7,14 +7,14 @@ use super::subresource::no_subresource;
 use super::{host, normalize};
 use crate::errors::{self, s3};
 use crate::query::Query;
-use tenfour_ops::key_uses::KeyUses;
-use tenfour_ops::requester::{Requester, Visitor, Wants};
-use tenfour_ops::users::Refresher;
-use tenfour_ops::{Backend, OpError, actions, facts, reading, upload};
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::{S3ErrorCode, S3Result};
 use std::sync::Arc;
 use tenfour_access::Session;
+use tenfour_ops::key_uses::KeyUses;
+use tenfour_ops::requester::{Requester, Visitor, Wants};
+use tenfour_ops::users::Refresher;
+use tenfour_ops::{Backend, OpError, actions, facts, reading, upload};
 use tenfour_types::{BucketName, ObjectKey, VersionRef};
 
 /// Makes the decision as far as it can be made before a body is read, and refuses requests for what is not supported. It leaves who asks

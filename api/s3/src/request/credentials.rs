@@ -6,13 +6,13 @@
 //! The secret of temporary credentials follows from their access key. It opens nothing without their token ([`super::session`]).
 
 use crate::errors::{self, s3};
-use tenfour_ops::users::Refresher;
-use tenfour_ops::{Backend, OpError};
-use tenfour_ops::sessions;
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::{S3ErrorCode, S3Result};
 use std::sync::Arc;
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
+use tenfour_ops::sessions;
+use tenfour_ops::users::Refresher;
+use tenfour_ops::{Backend, OpError};
 
 /// Gives the S3 library the secret keys of users.
 pub struct Users {

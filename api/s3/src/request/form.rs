@@ -7,8 +7,6 @@ use crate::body::intake::Intake;
 use crate::body::payload::FormFile;
 use crate::errors::{self, Refusal};
 use crate::query::percent_decode;
-use tenfour_ops::pace::Pace;
-use tenfour_ops::transfer::SourceError;
 use http_body_util::BodyExt as _;
 use hyper::Request;
 use hyper::body::{Body as _, Incoming};
@@ -18,6 +16,8 @@ use parking_lot::Mutex;
 use s3s::{Body, S3ErrorCode};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tenfour_ops::pace::Pace;
+use tenfour_ops::transfer::SourceError;
 use tenfour_rdma::UnauthenticatedPeer;
 
 /// Maximum size of everything before the file.

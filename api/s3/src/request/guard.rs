@@ -17,10 +17,10 @@ use super::{hoisted, host, normalize, unsupported};
 use crate::body::payload::{Framing, Payload};
 use crate::errors::{self, Refusal};
 use crate::query::Query;
-use tenfour_ops::requester::Arrival;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, header};
 use s3s::S3ErrorCode;
+use tenfour_ops::requester::Arrival;
 use tenfour_types::limits::PUT_BYTES_MAX;
 use tenfour_types::rdma_token::headers::CONTROL_PREFIXES;
 

@@ -3,11 +3,11 @@
 pub use super::unsupported::check_headers as refuse_unsupported;
 use crate::encoded_words;
 use crate::errors::{self, Refusal};
-use tenfour_ops::headers::{USER, check_size, is_kept};
 use hyper::HeaderMap;
 use hyper::header::HeaderName;
 use s3s::S3ErrorCode;
 use tenfour_access::acl_request::{AclError, Asked, asks};
+use tenfour_ops::headers::{USER, check_size, is_kept};
 use tenfour_types::Headers;
 
 /// What is kept of a request's headers.

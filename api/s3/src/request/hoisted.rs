@@ -6,10 +6,10 @@ use super::headers::joined;
 use super::signature::SignatureKind;
 use crate::errors::{self, Refusal};
 use crate::query::Query;
-use tenfour_ops::headers::is_kept;
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method};
 use s3s::S3ErrorCode;
+use tenfour_ops::headers::is_kept;
 
 /// Parameters that describe the signature or the framing of the body, without `x-amz-`.
 const NOT_HEADERS: [&str; 12] = [

@@ -5,13 +5,9 @@
 //! the list of all buckets for that of its objects, and its object's deletion would be that of a bucket. So a request whose host begins with
 //! the name of a bucket is refused there ([`Misaddressed`]).
 
-use std::sync::Arc;
 use super::signature::Rules;
 use crate::errors::{self, Refusal, s3};
 use crate::query::{Query, percent_decode};
-use tenfour_ops::Backend;
-use tenfour_ops::requester::Requester;
-use tenfour_ops::users::Refresher;
 use hyper::http::request::Parts;
 use hyper::http::{Extensions, Uri};
 use hyper::{HeaderMap, Method, header};
@@ -20,7 +16,11 @@ use s3s::route::S3Route;
 use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{Body, S3ErrorCode, S3Request, S3Response, S3Result};
 use std::net::IpAddr;
-use tenfour_metadata::api::Config;
+use std::sync::Arc;
+use tenfour_metadata_client::api::Config;
+use tenfour_ops::Backend;
+use tenfour_ops::requester::Requester;
+use tenfour_ops::users::Refresher;
 use tenfour_types::BucketName;
 use thiserror::Error;
 
@@ -285,7 +285,7 @@ impl S3Route for Buckets {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata::api::{Bucket, BucketState};
+    use tenfour_metadata_client::api::{Bucket, BucketState};
     use tenfour_types::BucketId;
 
     #[test]

@@ -6,13 +6,13 @@
 use super::signature::signed_by;
 use crate::errors::{self, Refusal};
 use crate::query::Query;
-use tenfour_ops::{Backend, now_ms};
-use tenfour_ops::sessions::{self, TokenError};
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use s3s::S3ErrorCode;
 use std::sync::Arc;
 use tenfour_access::Session;
+use tenfour_ops::sessions::{self, TokenError};
+use tenfour_ops::{Backend, now_ms};
 use tenfour_types::native::Retry;
 
 const TOKEN: HeaderName = HeaderName::from_static("x-amz-security-token");

@@ -4,10 +4,10 @@
 //! `gateway/tests/s3_model.py` checks them against botocore's model of S3.
 
 use crate::errors::{Refusal, not_implemented};
-use tenfour_ops::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL};
-use tenfour_ops::encryption::asked::{BUCKET_KEY, CONTEXT, KEY_ID, OWN};
 use hyper::header::{IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use hyper::{HeaderMap, Method};
+use tenfour_ops::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL};
+use tenfour_ops::encryption::asked::{BUCKET_KEY, CONTEXT, KEY_ID, OWN};
 
 /// A header or element, the value (if any) with which it asks for nothing, and the feature that other values ask for.
 type Feature = (&'static str, Option<&'static str>, &'static str);

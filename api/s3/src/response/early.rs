@@ -58,12 +58,12 @@ mod tests {
     use super::super::xml::declare_once;
     use super::*;
     use crate::errors::s3;
-    use tenfour_ops::OpError;
     use http_body_util::BodyExt as _;
     use hyper::Request;
     use s3s::dto::{CopyObjectInput, CopyObjectOutput, CopyObjectResult};
     use s3s::service::S3ServiceBuilder;
     use s3s::{S3, S3Request, S3Response, S3Result};
+    use tenfour_ops::OpError;
     use tokio::sync::{Mutex, oneshot};
 
     /// Copies when it is told to.

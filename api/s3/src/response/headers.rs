@@ -2,6 +2,8 @@
 
 use crate::body::expected::print;
 use crate::encoded_words;
+use hyper::HeaderMap;
+use hyper::header::{HeaderName, HeaderValue};
 use tenfour_kms::CustomerKey;
 use tenfour_ops::attributes;
 use tenfour_ops::checksum::header as checksum_header;
@@ -9,8 +11,6 @@ pub use tenfour_ops::dates::{date, http_date};
 use tenfour_ops::encryption::told;
 use tenfour_ops::headers::USER;
 use tenfour_ops::transport::Transports;
-use hyper::HeaderMap;
-use hyper::header::{HeaderName, HeaderValue};
 use tenfour_types::{Attributes, Manifest, VersionId};
 
 /// The type of an object whose creator named none.

@@ -161,11 +161,11 @@ pub fn declare_once(response: &mut HttpResponse) {
 mod tests {
     use super::*;
     use crate::errors::s3;
-    use tenfour_ops::OpError;
     use hyper::Request;
     use s3s::dto::{CompleteMultipartUploadInput, CompleteMultipartUploadOutput};
     use s3s::service::S3ServiceBuilder;
     use s3s::{S3, S3Request, S3Response, S3Result};
+    use tenfour_ops::OpError;
 
     #[test]
     fn what_readers_refuse_or_change_is_a_reference() {

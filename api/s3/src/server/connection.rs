@@ -4,7 +4,6 @@
 //! finish, for a bounded time. When an answer was sent before the request's body was read, the connection is closed only after the
 //! client had time to read the answer: closing at once would reset it.
 
-use futures::future::BoxFuture;
 use super::connection_limiter::{Answer, ConnectionLimiter, ConnectionPermit};
 use super::entrance::{ACCEPT_PAUSE, Entrance, ServeError};
 use super::handler::Handler;
@@ -14,9 +13,7 @@ use super::spelling;
 use super::tls::secured;
 use crate::HttpConfig;
 use crate::routes::RouteProvider;
-use tenfour_ops::Backend;
-use tenfour_ops::pace::Shortage;
-use tenfour_api_rdma::token::Tokens;
+use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
@@ -29,6 +26,9 @@ use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
+use tenfour_api_rdma::token::Tokens;
+use tenfour_ops::Backend;
+use tenfour_ops::pace::Shortage;
 use tenfour_types::Scaled;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
@@ -76,12 +76,21 @@ impl Terms {
 
 impl Server {
     /// Listens; nobody is answered before [`Server::run`].
-    pub async fn bind(backend: Arc<dyn Backend>, config: HttpConfig, routes: &dyn RouteProvider) -> Result<Self, ServeError> {
+    pub async fn bind(
+        backend: Arc<dyn Backend>,
+        config: HttpConfig,
+        routes: &dyn RouteProvider,
+    ) -> Result<Self, ServeError> {
         Self::at(Entrance::open(&config).await?, backend, config, routes)
     }
 
     /// The same, with a socket that listens already.
-    pub fn at(entrance: Entrance, backend: Arc<dyn Backend>, config: HttpConfig, routes: &dyn RouteProvider) -> Result<Self, ServeError> {
+    pub fn at(
+        entrance: Entrance,
+        backend: Arc<dyn Backend>,
+        config: HttpConfig,
+        routes: &dyn RouteProvider,
+    ) -> Result<Self, ServeError> {
         let handler = Arc::new(Handler::new(backend, &config, routes)?);
         Ok(Self { entrance, handler, shortage: Shortage::default(), config })
     }

@@ -5,8 +5,6 @@ use super::proxies::Proxies;
 use super::readiness::{HEALTH_PATH, READY_PATH, not_ready, ready};
 use super::seen::{Logs, Peer};
 use super::watch::{Figures, Watch};
-use tenfour_ops::audit::UNLOGGED;
-use tenfour_ops::audit::buckets::deliver;
 use crate::HttpConfig;
 use crate::body::buffered::{self, Limits, Slot};
 use crate::body::chunk_signer::Seed;
@@ -14,7 +12,6 @@ use crate::body::expected::Expected;
 use crate::body::intake::Intake;
 use crate::body::memory::MemoryBudget;
 use crate::body::payload::RawBody;
-use crate::routes::{ApiRoutes, ConsoleRoutes, RouteProvider};
 use crate::cors::Cors;
 use crate::errors::{self, Refusal, s3};
 use crate::request::credentials::Users;
@@ -25,14 +22,9 @@ use crate::request::signature::{self, HeaderV4, Rules, SignatureKind};
 use crate::request::{form, form_signature, session};
 use crate::response::headers::TRANSPORT;
 use crate::response::{self, RequestSummary, early};
+use crate::routes::{ApiRoutes, ConsoleRoutes, RouteProvider};
 use crate::service::Operations;
 use crate::service::rdma_control::{AnyName, Control};
-use tenfour_ops::Backend;
-use tenfour_ops::key_uses::KeyUses;
-use tenfour_ops::refusal::slow_down;
-use tenfour_ops::requester::Arrival;
-use tenfour_api_rdma::token::Tokens;
-use tenfour_ops::trace;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, EXPECT, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
@@ -43,6 +35,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use tenfour_api_rdma::token::Tokens;
+use tenfour_ops::Backend;
+use tenfour_ops::audit::UNLOGGED;
+use tenfour_ops::audit::buckets::deliver;
+use tenfour_ops::key_uses::KeyUses;
+use tenfour_ops::refusal::slow_down;
+use tenfour_ops::requester::Arrival;
+use tenfour_ops::trace;
 use tenfour_rdma::UnauthenticatedPeers;
 use tenfour_types::Scaled as _;
 use tokio::sync::Notify;
@@ -91,7 +91,11 @@ pub struct Handler {
 
 impl Handler {
     /// Over a backend.
-    pub fn new(backend: Arc<dyn Backend>, config: &HttpConfig, routes: &dyn RouteProvider) -> Result<Self, DomainError> {
+    pub fn new(
+        backend: Arc<dyn Backend>,
+        config: &HttpConfig,
+        routes: &dyn RouteProvider,
+    ) -> Result<Self, DomainError> {
         let limits = library::limits();
         let rules = Rules {
             region: config.region.clone(),

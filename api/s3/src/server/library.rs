@@ -6,7 +6,6 @@ use crate::request::host::Below;
 use crate::request::normalize::document;
 use crate::request::signature::CLOCK_SKEW_MAX_SECONDS;
 use crate::service::Operations;
-use tenfour_ops::key_uses::KeyUses;
 use hyper::http::Extensions;
 use hyper::{HeaderMap, Method, Uri};
 use s3s::config::{S3Config, StaticConfigProvider};
@@ -14,6 +13,7 @@ use s3s::route::S3Route;
 use s3s::service::S3ServiceBuilder;
 use s3s::{Body, S3Request, S3Response, S3Result};
 use std::sync::Arc;
+use tenfour_ops::key_uses::KeyUses;
 
 /// What it takes of requests.
 pub fn limits() -> Arc<S3Config> {

@@ -1,14 +1,10 @@
 //! What is seen of a request and its answer, for the audit log and the logs of buckets: written when the last byte of the answer has gone, or when
 //! the client has.
 
-use tenfour_ops::audit::buckets::{self, BucketLog, BucketLogs};
-use tenfour_ops::audit::{AuditLog, Record};
 use crate::body::intake::Intake;
 use crate::query::percent_decode;
 use crate::request::host;
 use crate::response::headers::TRANSPORT;
-use tenfour_ops::now_ms;
-use tenfour_ops::requester::Arrival;
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, HOST, HeaderValue, REFERER, USER_AGENT};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Uri, Version};
@@ -16,7 +12,11 @@ use s3s::HttpResponse;
 use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::time::Instant;
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
+use tenfour_ops::audit::buckets::{self, BucketLog, BucketLogs};
+use tenfour_ops::audit::{AuditLog, Record};
+use tenfour_ops::now_ms;
+use tenfour_ops::requester::Arrival;
 use tokio_rustls::rustls::ServerConnection;
 
 /// What stands in place of a secret.

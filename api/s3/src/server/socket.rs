@@ -3,11 +3,11 @@
 //!
 //! Only time during which a write waited for the peer counts.
 
-use tenfour_ops::pace::Shortage;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use tenfour_ops::pace::Shortage;
 use tenfour_types::Scaled;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;

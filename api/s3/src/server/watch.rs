@@ -1,20 +1,20 @@
 //! A request from its head to the last byte of its answer: always counted, and told to the logs and to the trace that want to know of it.
 
 use super::seen::{Seen, code_of};
-use tenfour_ops::counters::{BucketCounters, Carrier, Ended, Operation, Place, Requests, SlowRequest};
 use crate::body::intake::Intake;
 use crate::request::host;
 use crate::request::signature::Rules;
 use crate::response::headers::TRANSPORT;
-use tenfour_ops::now_ms;
-use tenfour_ops::trace::{self, Finished, Parent, TRACEPARENT, Trace, Tracer};
 use hyper::Method;
 use hyper::header::CONTENT_LENGTH;
 use hyper::http::request::Parts;
 use s3s::HttpResponse;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata::api::Config;
+use tenfour_metadata_client::api::Config;
+use tenfour_ops::counters::{BucketCounters, Carrier, Ended, Operation, Place, Requests, SlowRequest};
+use tenfour_ops::now_ms;
+use tenfour_ops::trace::{self, Finished, Parent, TRACEPARENT, Trace, Tracer};
 use tenfour_types::BucketName;
 
 /// Paths of the gateway itself, which are no objects.

@@ -2,13 +2,8 @@
 
 use super::operations::{Operations, owner, wants};
 use super::translate;
-use tenfour_ops::stored_acls::{ACL, of_bucket, of_object};
 use crate::errors::{self, Refusal, custom, s3};
 use crate::request::headers::asked_acl;
-use tenfour_ops::reading::open;
-use tenfour_ops::requester::Wants;
-use tenfour_ops::{acls, amend, buckets};
-use tenfour_ops::transfer::{Authorise as _, Wanted};
 use hyper::HeaderMap;
 use s3s::dto::{
     self, AccessControlPolicy, GetBucketAclInput, GetBucketAclOutput, GetObjectAclInput, GetObjectAclOutput,
@@ -18,8 +13,13 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_access::Acl;
 use tenfour_access::acl::{Grant, Grantee, Permission};
 use tenfour_access::acl_request::{AclError, Asked, grantee};
-use tenfour_metadata::api::cluster::BucketChange;
-use tenfour_metadata::api::index::AttributeChange;
+use tenfour_metadata_client::api::cluster::BucketChange;
+use tenfour_metadata_client::api::index::AttributeChange;
+use tenfour_ops::reading::open;
+use tenfour_ops::requester::Wants;
+use tenfour_ops::stored_acls::{ACL, of_bucket, of_object};
+use tenfour_ops::transfer::{Authorise as _, Wanted};
+use tenfour_ops::{acls, amend, buckets};
 use tenfour_types::Headers;
 
 impl Operations {

@@ -4,17 +4,17 @@ use super::operations::{Operations, header, wants};
 use super::translate::{self, ChecksumFields, etag, timestamp};
 use crate::errors::{self, s3};
 use crate::response::xml::BareETag;
-use tenfour_ops::attributes::STANDARD;
-use tenfour_ops::encryption::{Sought, unlock};
-use tenfour_ops::reading::open;
-use tenfour_ops::requester::Wants;
-use tenfour_ops::{reading};
-use tenfour_ops::transfer::{Reading, Wanted};
 use s3s::dto::{
     Checksum, GetObjectAttributesInput, GetObjectAttributesOutput, GetObjectAttributesParts,
     ObjectAttributes, ObjectPart, StorageClass,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
+use tenfour_ops::attributes::STANDARD;
+use tenfour_ops::encryption::{Sought, unlock};
+use tenfour_ops::reading;
+use tenfour_ops::reading::open;
+use tenfour_ops::requester::Wants;
+use tenfour_ops::transfer::{Reading, Wanted};
 use tenfour_types::{Manifest, ObjectKey, VersionId};
 
 const HEADER: &str = "x-amz-object-attributes";

@@ -4,13 +4,13 @@ use super::operations::{Operations, wants};
 use super::settings::{parsed, written};
 use crate::cors::{self, DOCUMENT};
 use crate::errors::{custom, s3};
-use tenfour_ops::{buckets};
 use s3s::dto::{
     CORSConfiguration, DeleteBucketCorsInput, DeleteBucketCorsOutput, GetBucketCorsInput,
     GetBucketCorsOutput, PutBucketCorsInput, PutBucketCorsOutput,
 };
 use s3s::{S3Request, S3Response, S3Result};
-use tenfour_metadata::api::cluster::BucketChange;
+use tenfour_metadata_client::api::cluster::BucketChange;
+use tenfour_ops::buckets;
 
 /// Largest document (the S3 limit), bytes.
 const BYTES_MAX: usize = 64 << 10;

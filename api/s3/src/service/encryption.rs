@@ -7,13 +7,6 @@ use crate::request::headers::joined;
 use crate::request::normalize::as_sent;
 use crate::request::normalize::document::BlockedEncryptionTypes;
 use crate::response::xml::Insertion;
-use tenfour_kms::{Asked, CustomerKey};
-use tenfour_ops::encryption::asked::{self, AES256, BUCKET_KEY, CustomerHeaders, KMS, METHOD, OWN};
-use tenfour_ops::encryption::by_default::{BLOCKED_TYPES, DOCUMENT, Rule};
-use tenfour_ops::encryption::told::Header;
-use tenfour_ops::encryption::{of_cluster, try_out};
-use tenfour_ops::requester::{Arrival, Wants};
-use tenfour_ops::{buckets};
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::Extensions;
@@ -23,7 +16,14 @@ use s3s::dto::{
     ServerSideEncryptionByDefault, ServerSideEncryptionConfiguration, ServerSideEncryptionRule,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_metadata::api::cluster::BucketChange;
+use tenfour_kms::{Asked, CustomerKey};
+use tenfour_metadata_client::api::cluster::BucketChange;
+use tenfour_ops::buckets;
+use tenfour_ops::encryption::asked::{self, AES256, BUCKET_KEY, CustomerHeaders, KMS, METHOD, OWN};
+use tenfour_ops::encryption::by_default::{BLOCKED_TYPES, DOCUMENT, Rule};
+use tenfour_ops::encryption::told::Header;
+use tenfour_ops::encryption::{of_cluster, try_out};
+use tenfour_ops::requester::{Arrival, Wants};
 
 /// Values of `<EncryptionType>`.
 const SSE_C: &str = "SSE-C";

@@ -17,20 +17,20 @@ use crate::request::normalize::canonical;
 use crate::request::normalize::xml::plain;
 use crate::response::headers;
 use crate::response::posted::Posted;
-use tenfour_ops::attributes::{self, OBJECT_TAGS_MAX};
-use tenfour_ops::encryption::Encrypting;
-use tenfour_ops::encryption::asked::is_about;
-use tenfour_ops::headers::is_kept;
-use tenfour_ops::requester::Wants;
-use tenfour_ops::{actions, checksum, facts, retention};
-use tenfour_ops::transfer::{Destination, Source, SourceError, WriteError};
 use hyper::HeaderMap;
 use s3s::dto::{PostObjectInput, PostObjectOutput};
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use std::ops::RangeInclusive;
 use tenfour_access::acl_request::{CANNED, asks};
-use tenfour_metadata::api::Precondition;
-use tenfour_metadata::api::index::EventKind;
+use tenfour_metadata_client::api::Precondition;
+use tenfour_metadata_client::api::index::EventKind;
+use tenfour_ops::attributes::{self, OBJECT_TAGS_MAX};
+use tenfour_ops::encryption::Encrypting;
+use tenfour_ops::encryption::asked::is_about;
+use tenfour_ops::headers::is_kept;
+use tenfour_ops::requester::Wants;
+use tenfour_ops::transfer::{Destination, Source, SourceError, WriteError};
+use tenfour_ops::{actions, checksum, facts, retention};
 
 impl Operations {
     /// The form is in the request's extensions, with its signature verified; s3s saw only [`form::placeholder`].

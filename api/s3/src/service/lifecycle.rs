@@ -9,11 +9,6 @@ use crate::errors::{self, s3};
 use crate::query::percent_encode;
 use crate::request::headers::kept;
 use crate::request::normalize::as_sent;
-use tenfour_ops::dates::http_date;
-use tenfour_ops::lifecycle::{DOCUMENT, Due, Lifecycle, Subject};
-use tenfour_ops::requester::{Visitor, Wants};
-use tenfour_ops::{attributes, buckets};
-use tenfour_ops::transfer::Wanted;
 use hyper::HeaderMap;
 use hyper::header::HeaderValue;
 use s3s::dto::{
@@ -23,7 +18,12 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use std::sync::Arc;
-use tenfour_metadata::api::cluster::BucketChange;
+use tenfour_metadata_client::api::cluster::BucketChange;
+use tenfour_ops::dates::http_date;
+use tenfour_ops::lifecycle::{DOCUMENT, Due, Lifecycle, Subject};
+use tenfour_ops::requester::{Visitor, Wants};
+use tenfour_ops::transfer::Wanted;
+use tenfour_ops::{attributes, buckets};
 use tenfour_types::{ObjectKey, VersionRef};
 
 const EXPIRATION: &str = "x-amz-expiration";

@@ -2,7 +2,6 @@
 
 use super::translate::timestamp;
 use crate::errors::{self, Refusal};
-use tenfour_ops::lifecycle::{Expiration, Filter, Form, Lifecycle, Noncurrent, Rule};
 use s3s::S3ErrorCode;
 use s3s::dto::{
     AbortIncompleteMultipartUpload, BucketLifecycleConfiguration, ExpirationStatus, LifecycleExpiration,
@@ -10,6 +9,7 @@ use s3s::dto::{
     Timestamp,
 };
 use std::collections::BTreeSet;
+use tenfour_ops::lifecycle::{Expiration, Filter, Form, Lifecycle, Noncurrent, Rule};
 use tenfour_types::limits::KEY_BYTES_MAX;
 use time::OffsetDateTime;
 

@@ -5,17 +5,17 @@ use super::translate::{self, ChecksumFields, algorithm, checksum_type, etag, tim
 use crate::errors::{self, s3};
 use crate::query::percent_encode;
 use crate::response::xml::repeated;
-use tenfour_ops::attributes::{STANDARD, STORAGE_CLASS, encryption, split};
-use tenfour_ops::encryption::admit_to_checksums;
-use tenfour_ops::listing::{self, Page};
-use tenfour_ops::{upload, upload_listing};
 use s3s::dto::{
     CommonPrefix, EncodingType, Initiator, ListMultipartUploadsInput, ListMultipartUploadsOutput,
     ListObjectsInput, ListObjectsOutput, ListObjectsV2Input, ListObjectsV2Output, ListPartsInput,
     ListPartsOutput, MultipartUpload, Object, ObjectStorageClass, Owner, Part, StorageClass,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_metadata::api::{ListEntry, ListPage, UploadView};
+use tenfour_metadata_client::api::{ListEntry, ListPage, UploadView};
+use tenfour_ops::attributes::{STANDARD, STORAGE_CLASS, encryption, split};
+use tenfour_ops::encryption::admit_to_checksums;
+use tenfour_ops::listing::{self, Page};
+use tenfour_ops::{upload, upload_listing};
 
 /// How keys are written in an answer.
 #[derive(Clone, Copy)]
@@ -182,7 +182,8 @@ impl Operations {
     ) -> Owner {
         let config = self.backend.config();
         let bucket = config.buckets.get(wants.bucket());
-        let has_acls = bucket.is_some_and(|bucket| tenfour_ops::stored_acls::count(&config.settings_of(bucket.id)));
+        let has_acls =
+            bucket.is_some_and(|bucket| tenfour_ops::stored_acls::count(&config.settings_of(bucket.id)));
         let (_, attributes) = split(upload.headers.clone());
         attributes.owner().filter(|_| has_acls).map_or_else(|| bucket_owner.clone(), |id| self.user(id))
     }

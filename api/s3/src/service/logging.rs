@@ -2,20 +2,20 @@
 
 use super::operations::{Operations, wants};
 use super::settings::malformed;
-use tenfour_ops::audit::buckets::{DOCUMENT, LogKeys, LogTarget};
 use crate::errors::{Refusal, custom, not_implemented, s3};
 use crate::request::auth::bucket_name;
-use tenfour_ops::actions::PUT_OBJECT;
-use tenfour_ops::requester::{LogDelivery, Wants};
-use tenfour_ops::{OpError, buckets, facts, now_ms};
-use tenfour_ops::transfer::Authorise as _;
 use s3s::dto::{
     GetBucketLoggingInput, GetBucketLoggingOutput, LoggingEnabled, PartitionDateSource, PartitionedPrefix,
     PutBucketLoggingInput, PutBucketLoggingOutput, SimplePrefix, TargetObjectKeyFormat,
 };
 use s3s::{S3Request, S3Response, S3Result};
-use tenfour_metadata::api::Config;
-use tenfour_metadata::api::cluster::BucketChange;
+use tenfour_metadata_client::api::Config;
+use tenfour_metadata_client::api::cluster::BucketChange;
+use tenfour_ops::actions::PUT_OBJECT;
+use tenfour_ops::audit::buckets::{DOCUMENT, LogKeys, LogTarget};
+use tenfour_ops::requester::{LogDelivery, Wants};
+use tenfour_ops::transfer::Authorise as _;
+use tenfour_ops::{OpError, buckets, facts, now_ms};
 
 /// There has to be room for the time behind it.
 const PREFIX_BYTES_MAX: usize = 800;

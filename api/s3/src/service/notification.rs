@@ -2,10 +2,6 @@
 
 use super::operations::{Operations, wants};
 use crate::errors::{self, Refusal, s3};
-use tenfour_ops::notification::{DOCUMENT, Rule, Rules, parse_arn};
-use tenfour_ops::dates::iso_date;
-use tenfour_ops::requester::Arrival;
-use tenfour_ops::{buckets, now_ms};
 use s3s::dto::{
     Event, FilterRule, FilterRuleName, GetBucketNotificationConfigurationInput,
     GetBucketNotificationConfigurationOutput, NotificationConfiguration, NotificationConfigurationFilter,
@@ -15,7 +11,11 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use serde_json::json;
 use std::collections::BTreeSet;
-use tenfour_metadata::api::cluster::BucketChange;
+use tenfour_metadata_client::api::cluster::BucketChange;
+use tenfour_ops::dates::iso_date;
+use tenfour_ops::notification::{DOCUMENT, Rule, Rules, parse_arn};
+use tenfour_ops::requester::Arrival;
+use tenfour_ops::{buckets, now_ms};
 
 impl Operations {
     /// The answer of a bucket without one is empty.

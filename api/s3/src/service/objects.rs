@@ -12,13 +12,6 @@ use crate::request::headers::kept;
 use crate::request::normalize::as_sent;
 use crate::response::headers;
 use crate::response::xml::repeated;
-use tenfour_ops::copy::{Origin, Target, with_source_tags};
-use tenfour_ops::delete::{self, Deleted, Deletion};
-use tenfour_ops::encryption::asked::OF_SOURCE;
-use tenfour_ops::encryption::{Encrypting, by_default};
-use tenfour_ops::requester::Wants;
-use tenfour_ops::{OpError, actions, attributes, facts, reading, retention};
-use tenfour_ops::transfer::{AccessError, Authorise as _, Destination, Wanted};
 use hyper::HeaderMap;
 use s3s::dto::{
     CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, DeleteObjectInput, DeleteObjectOutput,
@@ -26,8 +19,15 @@ use s3s::dto::{
     PutObjectInput, PutObjectOutput,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_metadata::api::Precondition;
-use tenfour_metadata::api::index::Conditions;
+use tenfour_metadata_client::api::Precondition;
+use tenfour_metadata_client::api::index::Conditions;
+use tenfour_ops::copy::{Origin, Target, with_source_tags};
+use tenfour_ops::delete::{self, Deleted, Deletion};
+use tenfour_ops::encryption::asked::OF_SOURCE;
+use tenfour_ops::encryption::{Encrypting, by_default};
+use tenfour_ops::requester::Wants;
+use tenfour_ops::transfer::{AccessError, Authorise as _, Destination, Wanted};
+use tenfour_ops::{OpError, actions, attributes, facts, reading, retention};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{Attributes, Manifest};
 

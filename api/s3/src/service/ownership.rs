@@ -2,10 +2,7 @@
 
 use super::operations::{Operations, wants};
 use super::settings::{REMOVED, malformed};
-use tenfour_ops::stored_acls::{OWNERSHIP, of_bucket, ownership};
 use crate::errors::{self, Refusal, custom, s3};
-use tenfour_ops::{buckets};
-use tenfour_ops::transfer::Authorise as _;
 use s3s::dto::{
     DeleteBucketOwnershipControlsInput, DeleteBucketOwnershipControlsOutput, GetBucketOwnershipControlsInput,
     GetBucketOwnershipControlsOutput, ObjectOwnership, OwnershipControls, OwnershipControlsRule,
@@ -13,6 +10,9 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_access::acl_request::{AclError, Ownership};
+use tenfour_ops::buckets;
+use tenfour_ops::stored_acls::{OWNERSHIP, of_bucket, ownership};
+use tenfour_ops::transfer::Authorise as _;
 
 /// The ownership that a new bucket is to have, by the header that names it.
 pub(super) fn named_ownership(name: Option<&str>) -> Result<Option<Ownership>, Refusal> {

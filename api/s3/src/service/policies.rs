@@ -1,11 +1,7 @@
 //! Policies of buckets, and whether they let everybody in.
 
 use super::operations::{Operations, wants};
-use tenfour_ops::stored_acls;
 use crate::errors::{self, Refusal, s3};
-use tenfour_ops::requester::{POLICY, PublicAccess, StoredPolicy, directory};
-use tenfour_ops::{buckets};
-use tenfour_ops::transfer::Authorise as _;
 use s3s::dto::{
     DeleteBucketPolicyInput, DeleteBucketPolicyOutput, GetBucketPolicyInput, GetBucketPolicyOutput,
     GetBucketPolicyStatusInput, GetBucketPolicyStatusOutput, PolicyStatus, PutBucketPolicyInput,
@@ -13,7 +9,11 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_access::Policy;
-use tenfour_metadata::api::cluster::BucketChange;
+use tenfour_metadata_client::api::cluster::BucketChange;
+use tenfour_ops::buckets;
+use tenfour_ops::requester::{POLICY, PublicAccess, StoredPolicy, directory};
+use tenfour_ops::stored_acls;
+use tenfour_ops::transfer::Authorise as _;
 
 /// Longest policy of a bucket, bytes (the S3 limit).
 const POLICY_BYTES_MAX: usize = 20 << 10;

@@ -3,13 +3,13 @@
 use super::operations::{Operations, wants};
 use super::settings::{REMOVED, parsed, written};
 use crate::errors::{custom, s3};
-use tenfour_ops::requester::PUBLIC_ACCESS;
 use s3s::dto::{
     DeletePublicAccessBlockInput, DeletePublicAccessBlockOutput, GetPublicAccessBlockInput,
     GetPublicAccessBlockOutput, PublicAccessBlockConfiguration, PutPublicAccessBlockInput,
     PutPublicAccessBlockOutput,
 };
 use s3s::{S3Request, S3Response, S3Result};
+use tenfour_ops::requester::PUBLIC_ACCESS;
 
 impl Operations {
     pub(super) async fn on_get_public_access_block(

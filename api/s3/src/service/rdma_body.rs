@@ -5,24 +5,24 @@
 //! Invariant: a PUT or a part that names memory and has no body is stored from that memory, or not at all.
 
 use super::operations::{Operations, open, requester, write_error};
-use tenfour_ops::counters::TokenCounters;
 use crate::body::expected::Expected;
 use crate::body::payload::{Framing, RawBody};
 use crate::errors::{self, s3};
 use crate::request::normalize::as_sent;
 use crate::request::signature::RDMA_INFO;
 use crate::response::headers::{self, TRANSPORT, transport_over};
-use tenfour_ops::encryption::Encrypting;
-use tenfour_ops::headers::USER;
-use tenfour_ops::requester::Wants;
-use tenfour_api_rdma::token::{Checks, DeliverError, TokenMemory, TokenRefusal};
-use tenfour_ops::transfer::{Destination, Sink, Stored};
-use tenfour_ops::transport::Transports;
+use aws_lc_rs::digest::{SHA256, digest};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
 use s3s::{S3ErrorCode, S3Request, S3Result};
-use sha2::{Digest as _, Sha256};
 use std::sync::atomic::Ordering;
+use tenfour_api_rdma::token::{Checks, DeliverError, TokenMemory, TokenRefusal};
+use tenfour_ops::counters::TokenCounters;
+use tenfour_ops::encryption::Encrypting;
+use tenfour_ops::headers::USER;
+use tenfour_ops::requester::Wants;
+use tenfour_ops::transfer::{Destination, Sink, Stored};
+use tenfour_ops::transport::Transports;
 use tenfour_types::ChecksumKind;
 use tenfour_types::rdma_token::Token;
 use tenfour_types::rdma_token::headers::{BYTES_TRANSFERRED, REPLY, TOKEN};
@@ -243,8 +243,7 @@ fn has_no_body<T>(request: &S3Request<T>) -> S3Result<()> {
         return Err(s3(errors::refusal(S3ErrorCode::InvalidURI, "Couldn't parse the specified URI.")));
     };
     let payload = body.payload();
-    let speaks_of_nothing =
-        payload.sha256.is_none_or(|sha256| sha256 == <[u8; 32]>::from(Sha256::digest(b"")));
+    let speaks_of_nothing = payload.sha256.is_none_or(|sha256| sha256 == digest(&SHA256, b"").as_ref());
     if payload.framing != Framing::Plain || !speaks_of_nothing {
         let text = "A request with x-amz-rdma-token has no body: send Content-Length: 0 and x-amz-content-sha256: UNSIGNED-PAYLOAD.";
         return Err(s3(errors::refusal(S3ErrorCode::InvalidRequest, text)));

@@ -10,12 +10,6 @@ use crate::body::expected::Expected;
 use crate::errors::{self, Refusal, s3};
 use crate::query::{Query, percent_decode};
 use crate::request::auth::bucket_name;
-use tenfour_ops::encryption::{Encrypting, Sought, unlock};
-use tenfour_ops::reading::{admitted, open};
-use tenfour_ops::requester::{Requester, Wants};
-use tenfour_ops::{Backend, actions, facts, upload};
-use tenfour_api_rdma::token::{Agreed, Checks, TokenRefusal, Tokens};
-use tenfour_ops::transfer::{Destination, ReadError, Wanted};
 use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue, TRANSFER_ENCODING};
 use hyper::http::Extensions;
 use hyper::{HeaderMap, Method, StatusCode, Uri};
@@ -24,7 +18,13 @@ use s3s::validation::NameValidation;
 use s3s::{Body, S3ErrorCode, S3Request, S3Response, S3Result};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tenfour_metadata::api::Precondition;
+use tenfour_api_rdma::token::{Agreed, Checks, TokenRefusal, Tokens};
+use tenfour_metadata_client::api::Precondition;
+use tenfour_ops::encryption::{Encrypting, Sought, unlock};
+use tenfour_ops::reading::{admitted, open};
+use tenfour_ops::requester::{Requester, Wants};
+use tenfour_ops::transfer::{Destination, ReadError, Wanted};
+use tenfour_ops::{Backend, actions, facts, upload};
 use tenfour_types::rdma_token::HIPOBJ_RC_V2;
 use tenfour_types::rdma_token::control::{
     Connect, ControlError, Lookup, Op, Prepare, Ready, Words, session, speaks_hipobj,

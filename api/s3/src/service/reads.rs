@@ -9,19 +9,19 @@ use crate::errors::{self, s3};
 use crate::query::Query;
 use crate::request::normalize::as_sent;
 use crate::response::headers::{Answer, Partial, transport};
-use tenfour_kms::CustomerKey;
-use tenfour_ops::conditions::Conditions;
-use tenfour_ops::lifecycle::Subject;
-use tenfour_ops::reading::{Asked, Known, Opened};
-use tenfour_ops::requester::{Requester, Wants};
-use tenfour_ops::{checksum, reading};
-use tenfour_ops::transfer::{ReadError, Reading, Sink, Wanted};
 use bytes::Bytes;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use hyper::{HeaderMap, Uri};
 use s3s::dto::{GetObjectInput, GetObjectOutput, HeadObjectInput, HeadObjectOutput, Range, StreamingBlob};
 use s3s::{Body, S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
+use tenfour_kms::CustomerKey;
+use tenfour_ops::conditions::Conditions;
+use tenfour_ops::lifecycle::Subject;
+use tenfour_ops::reading::{Asked, Known, Opened};
+use tenfour_ops::requester::{Requester, Wants};
+use tenfour_ops::transfer::{ReadError, Reading, Sink, Wanted};
+use tenfour_ops::{checksum, reading};
 use tenfour_types::ObjectKey;
 
 /// Headers of the answer that a query may replace.

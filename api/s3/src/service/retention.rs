@@ -3,10 +3,6 @@
 use super::operations::{Operations, wants};
 use super::translate;
 use crate::errors::{self, Refusal, custom, s3};
-use tenfour_ops::reading::open;
-use tenfour_ops::requester::Wants;
-use tenfour_ops::{amend, attributes, buckets, dates, facts, retention};
-use tenfour_ops::transfer::Wanted;
 use hyper::HeaderMap;
 use s3s::dto::{
     self, GetObjectLegalHoldInput, GetObjectLegalHoldOutput, GetObjectLockConfigurationInput,
@@ -17,8 +13,12 @@ use s3s::dto::{
     PutObjectRetentionInput, PutObjectRetentionOutput,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_metadata::api::cluster::{BucketChange, DefaultRetention, ObjectLock};
-use tenfour_metadata::api::index::AttributeChange;
+use tenfour_metadata_client::api::cluster::{BucketChange, DefaultRetention, ObjectLock};
+use tenfour_metadata_client::api::index::AttributeChange;
+use tenfour_ops::reading::open;
+use tenfour_ops::requester::Wants;
+use tenfour_ops::transfer::Wanted;
+use tenfour_ops::{amend, attributes, buckets, dates, facts, retention};
 use tenfour_types::{Attributes, Retention, RetentionMode};
 
 /// Longest default retention (the S3 limit).

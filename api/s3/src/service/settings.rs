@@ -3,8 +3,6 @@
 
 use super::operations::{Operations, wants};
 use crate::errors::{self, Refusal, custom, s3};
-use tenfour_ops::requester::Wants;
-use tenfour_ops::{buckets};
 use s3s::dto::{
     AccelerateConfiguration, BucketAccelerateStatus, GetBucketAccelerateConfigurationInput,
     GetBucketAccelerateConfigurationOutput, GetBucketRequestPaymentInput, GetBucketRequestPaymentOutput,
@@ -13,7 +11,9 @@ use s3s::dto::{
 };
 use s3s::xml::{Deserialize, Deserializer, Serialize, Serializer};
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_metadata::api::cluster::BucketChange;
+use tenfour_metadata_client::api::cluster::BucketChange;
+use tenfour_ops::buckets;
+use tenfour_ops::requester::Wants;
 
 const ACCELERATE: &str = "accelerate";
 const PAYMENT: &str = "requestPayment";

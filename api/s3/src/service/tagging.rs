@@ -4,11 +4,6 @@ use super::operations::{Operations, wants};
 use super::settings::{parsed, written};
 use super::translate;
 use crate::errors::{self, Refusal, s3};
-use tenfour_ops::attributes::{BUCKET_TAGS_MAX, OBJECT_TAGS_MAX, check_tags};
-use tenfour_ops::reading::open;
-use tenfour_ops::requester::Wants;
-use tenfour_ops::{amend, buckets, facts};
-use tenfour_ops::transfer::Wanted;
 use s3s::dto::{
     DeleteBucketTaggingInput, DeleteBucketTaggingOutput, DeleteObjectTaggingInput, DeleteObjectTaggingOutput,
     GetBucketTaggingInput, GetBucketTaggingOutput, GetObjectTaggingInput, GetObjectTaggingOutput,
@@ -16,8 +11,13 @@ use s3s::dto::{
     Tagging,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_metadata::api::cluster::BucketChange;
-use tenfour_metadata::api::index::AttributeChange;
+use tenfour_metadata_client::api::cluster::BucketChange;
+use tenfour_metadata_client::api::index::AttributeChange;
+use tenfour_ops::attributes::{BUCKET_TAGS_MAX, OBJECT_TAGS_MAX, check_tags};
+use tenfour_ops::reading::open;
+use tenfour_ops::requester::Wants;
+use tenfour_ops::transfer::Wanted;
+use tenfour_ops::{amend, buckets, facts};
 
 /// The document with a bucket's tags.
 pub(super) const TAGGING: &str = "tagging";

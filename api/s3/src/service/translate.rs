@@ -3,14 +3,14 @@
 use crate::body::expected::{parse, print};
 use crate::errors::{self, Refusal};
 use crate::response::headers::date;
-use tenfour_ops::checksum;
-use tenfour_ops::conditions::{Conditions, IfRange, Tag, parse_etag};
-use tenfour_ops::transfer::Wanted;
 use hyper::HeaderMap;
 use hyper::header::{self, HeaderName};
 use s3s::S3ErrorCode;
 use s3s::dto::{self, ETagCondition, Range, Timestamp, TimestampFormat};
-use tenfour_metadata::api::Precondition;
+use tenfour_metadata_client::api::Precondition;
+use tenfour_ops::checksum;
+use tenfour_ops::conditions::{Conditions, IfRange, Tag, parse_etag};
+use tenfour_ops::transfer::Wanted;
 use tenfour_types::{Checksum, ChecksumKind, ETag, ObjectKey, UploadId, VersionRef};
 use time::OffsetDateTime;
 

@@ -11,14 +11,6 @@ use crate::request::normalize::as_sent;
 use crate::response::headers;
 use crate::response::xml::BegunEarly;
 use crate::response::xml::repeated;
-use tenfour_ops::conditions::parse_etag;
-use tenfour_ops::copy::{Origin, Target};
-use tenfour_ops::encryption::asked::{BUCKET_KEY, KEY_ID, METHOD, OF_SOURCE};
-use tenfour_ops::encryption::{Encrypting, tells_checksums, told};
-use tenfour_ops::requester::{Visitor, Wants};
-use tenfour_ops::upload::{self, Completed, Completion, Named};
-use tenfour_ops::{OpError, now_ms, retention};
-use tenfour_ops::transfer::{Destination, Wanted};
 use s3s::dto::{
     AbortMultipartUploadInput, AbortMultipartUploadOutput, CompleteMultipartUploadInput,
     CompleteMultipartUploadOutput, CompletedPart, CopyPartResult, CreateMultipartUploadInput,
@@ -27,7 +19,15 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use std::time::Duration;
-use tenfour_metadata::api::UploadView;
+use tenfour_metadata_client::api::UploadView;
+use tenfour_ops::conditions::parse_etag;
+use tenfour_ops::copy::{Origin, Target};
+use tenfour_ops::encryption::asked::{BUCKET_KEY, KEY_ID, METHOD, OF_SOURCE};
+use tenfour_ops::encryption::{Encrypting, tells_checksums, told};
+use tenfour_ops::requester::{Visitor, Wants};
+use tenfour_ops::transfer::{Destination, Wanted};
+use tenfour_ops::upload::{self, Completed, Completion, Named};
+use tenfour_ops::{OpError, now_ms, retention};
 use tenfour_types::{Attributes, Manifest, ObjectKey, Scaled, UploadId, VersionRef};
 
 /// A completion that takes longer than this is answered at once with a body that is kept alive until it is done; its error,

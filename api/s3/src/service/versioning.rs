@@ -5,8 +5,6 @@ use super::operations::{Operations, wants};
 use super::translate::{self, algorithm, etag, timestamp};
 use crate::errors::{self, s3};
 use crate::response::xml::VersionOrder;
-use tenfour_ops::listing::{self, Page};
-use tenfour_ops::{attributes, buckets};
 use s3s::dto::{
     BucketVersioningStatus, CommonPrefix, DeleteMarkerEntry, GetBucketVersioningInput,
     GetBucketVersioningOutput, ListObjectVersionsInput, ListObjectVersionsOutput, ListObjectsInput,
@@ -14,8 +12,10 @@ use s3s::dto::{
     PutBucketVersioningOutput,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_metadata::api::cluster::BucketChange;
-use tenfour_metadata::api::index::{VersionEntry, VersionListEntry};
+use tenfour_metadata_client::api::cluster::BucketChange;
+use tenfour_metadata_client::api::index::{VersionEntry, VersionListEntry};
+use tenfour_ops::listing::{self, Page};
+use tenfour_ops::{attributes, buckets};
 use tenfour_types::{VersionId, Versioning};
 
 impl Operations {

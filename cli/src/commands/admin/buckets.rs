@@ -5,12 +5,12 @@ use crate::connect::{ClusterArguments, connect};
 use crate::table;
 use anyhow::{Context, Result, anyhow, bail};
 use tenfour_access::acl_request::Asked;
+use tenfour_metadata_client::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::{Bucket, BucketState, ClusterCommand, Config, User};
 use tenfour_ops::dates::iso_date;
 use tenfour_ops::refusal::Refusal;
 use tenfour_ops::requester::{Requester, directory, root};
 use tenfour_ops::{acls, buckets, now_ms};
-use tenfour_metadata::api::cluster::BucketSettings;
-use tenfour_metadata::api::{Bucket, BucketState, ClusterCommand, Config, User};
 use tenfour_rdma::Fabric;
 use tenfour_types::{BucketName, Versioning};
 

@@ -7,10 +7,10 @@ use anyhow::{Context, Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::time::Duration;
 use tenfour_gateway::jobs::encrypt::{Progress, Scope};
+use tenfour_gateway::{Gateway, GatewayConfig};
+use tenfour_metadata_client::api::index::VersionEntry;
 use tenfour_ops::OpError;
 use tenfour_ops::requester::{Requester, root};
-use tenfour_gateway::{Gateway, GatewayConfig};
-use tenfour_metadata::api::index::VersionEntry;
 use tenfour_rdma::Fabric;
 use tenfour_types::BucketName;
 

@@ -16,7 +16,7 @@ use tenfour_kms::keyring::{DEFAULT_KEY, Documents, KeyState, Keyring, NOT_YET, R
 use tenfour_kms::master::MasterKey;
 use tenfour_kms::service::Services;
 use tenfour_kms::{KeyError, KeysConfig, now_s};
-use tenfour_metadata::Metadata;
+use tenfour_metadata_client::Metadata;
 
 /// As long as Amazon's.
 const WAIT_DEFAULT: Period = Period(Duration::from_hours(30 * 24));

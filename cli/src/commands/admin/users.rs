@@ -11,12 +11,12 @@ use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::pin::pin;
 use tenfour_access::directory::{Changes, printable};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::cluster::IdentityChange;
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal, Config, User};
 use tenfour_ops::dates::iso_date;
 use tenfour_ops::key_uses;
 use tenfour_ops::requester::directory;
-use tenfour_metadata::Metadata;
-use tenfour_metadata::api::cluster::IdentityChange;
-use tenfour_metadata::api::{ClusterCommand, ClusterRefusal, Config, User};
 use tenfour_types::level::CLUSTER_COMMANDS;
 use tenfour_types::{MetaGroupId, ObjectKey};
 

@@ -40,9 +40,9 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use tenfour_s3::TlsFiles;
-use tenfour_metadata::folder::create_private;
+use tenfour_metadata_client::folder::create_private;
 use tenfour_rdma::{Fabric, Provider};
+use tenfour_s3::TlsFiles;
 use tenfour_types::HostPort;
 
 /// Replicas of the metadata service: one may be lost.

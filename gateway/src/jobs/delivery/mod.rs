@@ -9,10 +9,7 @@ mod backlog;
 mod record;
 mod refusals;
 
-use tenfour_ops::counters::Counters;
-use tenfour_outbound::events::{EventTargets, SendError};
 use crate::gateway::Gateway;
-use tenfour_ops::notification::{DOCUMENT, Rule, Rules, parse_arn};
 use backlog::{Pace, Turn};
 use futures::future::join_all;
 use refusals::Refusals;
@@ -20,9 +17,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tenfour_metadata::api::index::{Backlog, Event, EventPage};
-use tenfour_metadata::api::{ClusterAnswer, ClusterQuery, Envelope, IndexAnswer, IndexCommand, IndexQuery};
-use tenfour_metadata::{Metadata, MetadataError};
+use tenfour_metadata_client::api::index::{Backlog, Event, EventPage};
+use tenfour_metadata_client::api::{
+    ClusterAnswer, ClusterQuery, Envelope, IndexAnswer, IndexCommand, IndexQuery,
+};
+use tenfour_metadata_client::{Metadata, MetadataError};
+use tenfour_ops::counters::Counters;
+use tenfour_ops::notification::{DOCUMENT, Rule, Rules, parse_arn};
+use tenfour_outbound::events::{EventTargets, SendError};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId, Scaled as _};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep};

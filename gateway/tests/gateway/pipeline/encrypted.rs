@@ -7,9 +7,12 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_encryption::{DataKey, PLAIN_BYTES, stored_bytes};
-use tenfour_ops::transfer::{Destination, Digested, OpenBucket, ReadError, Sink as _, Source, SourceError, Stored, Summary, Wanted, WriteError};
 use tenfour_gateway::{Gateway, GatewayConfig};
-use tenfour_metadata::api::{IndexCommand, Precondition};
+use tenfour_metadata_client::api::{IndexCommand, Precondition};
+use tenfour_ops::transfer::{
+    Destination, Digested, OpenBucket, ReadError, Sink as _, Source, SourceError, Stored, Summary, Wanted,
+    WriteError,
+};
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tenfour_types::{
     Attributes, CommandId, ETag, Encryption, EncryptionKind, Headers, Manifest, ObjectKey, PartRef, UploadId,

@@ -2,8 +2,8 @@
 
 use crate::support::harness::{Cluster, assert_same, pattern, put};
 use tenfour_gateway::Gateway;
-use tenfour_ops::transfer::WriteError;
 use tenfour_node::disk::Faults;
+use tenfour_ops::transfer::WriteError;
 
 const MIB: usize = 1 << 20;
 

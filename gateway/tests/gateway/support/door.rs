@@ -2,12 +2,12 @@
 //! also speak it wrongly.
 
 use bytes::Bytes;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_api_rdma::{DoorStatus, RdmaConfig, RdmaServer};
 use tenfour_client::native::{Client, ClientConfig};
 use tenfour_gateway::Gateway;
-use std::sync::Arc;
 use tenfour_ops::Backend;
-use tenfour_api_rdma::{DoorStatus, RdmaConfig, RdmaServer};
 use tenfour_rdma::{
     ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, Frozen, Provider,
     Received,

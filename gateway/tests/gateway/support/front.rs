@@ -1,9 +1,9 @@
 //! S3 over HTTP, as a gateway serves it by default.
 
 use std::net::SocketAddr;
-use tenfour_gateway::Gateway;
 use std::sync::Arc;
 use tenfour_admin::AdminConfig;
+use tenfour_gateway::Gateway;
 use tenfour_s3::{HttpConfig, ServeError, Server};
 use tokio::task::JoinHandle;
 

@@ -7,13 +7,19 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_ops::transfer::{AccessError, Authorise, Destination, Digested, ReadError, Sink, Source, SourceError, Stored, Summary, Wanted, WriteError};
 use tenfour_gateway::{Gateway, GatewayConfig};
-use tenfour_metadata::api::cluster::Heartbeat;
-use tenfour_metadata::api::{Bucket, ClusterCommand, Config, IndexAnswer, IndexQuery, Precondition, User};
-use tenfour_metadata::{Metadata, MetadataConfig, MetadataServer, MetadataServerConfig};
+use tenfour_metadata::{MetadataServer, MetadataServerConfig};
+use tenfour_metadata_client::api::cluster::Heartbeat;
+use tenfour_metadata_client::api::{
+    Bucket, ClusterCommand, Config, IndexAnswer, IndexQuery, Precondition, User,
+};
+use tenfour_metadata_client::{Metadata, MetadataConfig};
 use tenfour_node::disk::{Faults, FaultyDisk};
 use tenfour_node::{Node, NodeConfig, TargetConfig};
+use tenfour_ops::transfer::{
+    AccessError, Authorise, Destination, Digested, ReadError, Sink, Source, SourceError, Stored, Summary,
+    Wanted, WriteError,
+};
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{Advertised, ClusterKey, Endpoint, Fabric, Provider};
 use tenfour_types::{BucketName, ClusterId, Headers, NodeId, ObjectKey, StripeRow, TargetId};

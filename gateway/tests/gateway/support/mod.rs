@@ -7,13 +7,13 @@ pub mod harness;
 pub mod model;
 pub mod scripts;
 
-use tenfour_admin::AdminConfig;
 use model::Model;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tenfour_s3::{HttpConfig, Server};
-use tenfour_ops::pace::Shortage;
+use tenfour_admin::AdminConfig;
 use tenfour_api_rdma::token::Tokens;
+use tenfour_ops::pace::Shortage;
+use tenfour_s3::{HttpConfig, Server};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 

@@ -9,19 +9,22 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tenfour_encryption::DataKey;
 use tenfour_kms::Keys;
-use tenfour_ops::attributes::split;
-use tenfour_ops::encryption::EncryptionRules;
-use tenfour_ops::{Backend, IndexGroup, MakeCommand, MakeQuery, OpError};
-use tenfour_ops::transfer::{Authorise, Destination, Digested, OpenBucket, ReadError, Reading, Sink, Source, SourceError, Stored, Wanted, WriteError};
-use tenfour_ops::transport::Transports;
-use tenfour_metadata::api::cluster::{BucketChange, ClusterDone};
-use tenfour_metadata::api::index::{
+use tenfour_metadata_client::api::cluster::{BucketChange, ClusterDone};
+use tenfour_metadata_client::api::index::{
     AttributeChange, IndexDone, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
 };
-use tenfour_metadata::api::{
+use tenfour_metadata_client::api::{
     Bucket, BucketState, ClusterCommand, ClusterRefusal, Config, IndexAnswer, IndexCommand, IndexQuery,
     ListEntry, ListPage, ListRequest, Part, PartView, Precondition, UploadView, User,
 };
+use tenfour_ops::attributes::split;
+use tenfour_ops::encryption::EncryptionRules;
+use tenfour_ops::transfer::{
+    Authorise, Destination, Digested, OpenBucket, ReadError, Reading, Sink, Source, SourceError, Stored,
+    Wanted, WriteError,
+};
+use tenfour_ops::transport::Transports;
+use tenfour_ops::{Backend, IndexGroup, MakeCommand, MakeQuery, OpError};
 use tenfour_types::{
     Attributes, Body, BucketId, CommandId, ConfigVersion, ETag, Headers, LeaseId, Manifest, MetaGroupId,
     ObjectKey, UploadId, VersionId, VersionRef,
@@ -400,7 +403,12 @@ impl Backend for Model {
         Ok(Reading { manifest, attributes, version_id: None, parts, range, transports, body })
     }
 
-    async fn commit(&self, who: &dyn Authorise, _: &ObjectKey, command: &MakeCommand<'_>) -> Result<IndexDone, OpError> {
+    async fn commit(
+        &self,
+        who: &dyn Authorise,
+        _: &ObjectKey,
+        command: &MakeCommand<'_>,
+    ) -> Result<IndexDone, OpError> {
         let bucket = self.bucket(who)?;
         let done = self.apply(&self.open(bucket), command)?;
         if matches!(done, IndexDone::Deleted { .. }) {
@@ -409,7 +417,12 @@ impl Backend for Model {
         Ok(done)
     }
 
-    async fn query(&self, who: &dyn Authorise, _: IndexGroup<'_>, query: &MakeQuery<'_>) -> Result<IndexAnswer, OpError> {
+    async fn query(
+        &self,
+        who: &dyn Authorise,
+        _: IndexGroup<'_>,
+        query: &MakeQuery<'_>,
+    ) -> Result<IndexAnswer, OpError> {
         let bucket = self.bucket(who)?;
         let state = self.state.lock();
         match query(&self.open(bucket)) {

@@ -6,9 +6,9 @@ use crate::support::model::Model;
 use crate::support::{ALICE, BOB, World};
 use hyper::StatusCode;
 use std::sync::atomic::Ordering;
-use tenfour_s3::HttpConfig;
 use tenfour_api_rdma::token::TokenConfig;
 use tenfour_rdma::Provider;
+use tenfour_s3::HttpConfig;
 
 const CONTROLS: [&str; 5] = [
     "/.s3rdma-rc/connect",

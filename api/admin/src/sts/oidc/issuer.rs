@@ -1,10 +1,10 @@
 //! How this gateway reaches identity providers: which addresses are allowed, which CA it trusts, and which token it presents.
 
-use tenfour_outbound::tls_client;
 use hyper::Uri;
 use hyper::header::HeaderValue;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use tenfour_outbound::tls_client;
 use tokio::task::spawn_blocking;
 use tokio_rustls::TlsConnector;
 

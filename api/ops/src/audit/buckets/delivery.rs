@@ -4,13 +4,13 @@ use super::{BucketLogs, LogKeys, LogTarget, Series, Waiting};
 use crate::dates::date;
 use crate::encryption::Encrypting;
 use crate::requester::LogDelivery;
-use crate::{Backend, OpError, now_ms};
 use crate::transfer::{
     AccessError, Authorise, Destination, Digested, Source, SourceError, Summary, WriteError,
 };
+use crate::{Backend, OpError, now_ms};
 use std::time::Duration;
 use tenfour_access::ACCOUNT;
-use tenfour_metadata::api::{Bucket, Config, Precondition};
+use tenfour_metadata_client::api::{Bucket, Config, Precondition};
 use tenfour_types::{BucketName, Headers, ObjectKey};
 use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;

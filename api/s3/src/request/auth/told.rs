@@ -5,14 +5,14 @@ use crate::request::headers::joined;
 use crate::request::hoisted::take_moved;
 use crate::request::normalize::dates;
 use crate::request::signature::SignatureKind;
-use tenfour_ops::attributes::is_attribute;
-use tenfour_ops::facts::{Fact, of_headers};
-use tenfour_ops::now_ms;
-use tenfour_ops::requester::Circumstances;
 use hyper::header::DATE;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Uri};
 use tenfour_access::Context;
+use tenfour_ops::attributes::is_attribute;
+use tenfour_ops::facts::{Fact, of_headers};
+use tenfour_ops::now_ms;
+use tenfour_ops::requester::Circumstances;
 use time::OffsetDateTime;
 
 /// Parameters of the query, and the condition keys that have their values.

@@ -1,10 +1,10 @@
 //! Dates that are not written as the library wants them: the SDK for Java has days of one digit, that for Rust parts of a second, HTTP has two
 //! older forms (RFC 9110, section 5.6.7), and `Expires` may be any text.
 
-use tenfour_ops::dates::http_date;
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 use s3s::dto::{Timestamp, TimestampFormat};
+use tenfour_ops::dates::http_date;
 use time::format_description::well_known::{Iso8601, Rfc2822, Rfc3339};
 use time::{OffsetDateTime, PrimitiveDateTime};
 

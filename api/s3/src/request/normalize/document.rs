@@ -6,10 +6,10 @@ use crate::body::expected::Expected;
 use crate::errors::s3;
 use crate::query::Query;
 use crate::request::subresource::no_subresource;
-use tenfour_ops::transfer::SourceError;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method};
 use s3s::{Body, S3Request, S3Result};
+use tenfour_ops::transfer::SourceError;
 
 /// Largest body of a request that is not an object's or a part's bytes: a multi-delete of 1,000 keys, or the list of
 /// 10,000 parts with their checksums.

@@ -19,9 +19,6 @@ pub mod xml;
 
 use crate::errors::{self, s3};
 use crate::query::{percent_decode, percent_encode};
-use tenfour_ops::attributes::LOCK_UNTIL;
-use tenfour_ops::headers::{USER, is_kept};
-use tenfour_ops::requester::Requester;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue, RANGE};
 use hyper::http::{Extensions, request};
 use hyper::{HeaderMap, Method, Request, Uri};
@@ -29,6 +26,9 @@ use s3s::dto::Range;
 use s3s::route::S3Route;
 use s3s::service::S3Service;
 use s3s::{Body, S3ErrorCode, S3Request, S3Response, S3Result};
+use tenfour_ops::attributes::LOCK_UNTIL;
+use tenfour_ops::headers::{USER, is_kept};
+use tenfour_ops::requester::Requester;
 
 /// The date that [`dates`] cares for.
 const EXPIRES_HEADER: &str = "expires";

@@ -6,7 +6,6 @@
 use super::dates;
 use crate::errors::{self, Refusal};
 use crate::request::unsupported;
-use tenfour_ops::transient::TransientKind;
 use bytes::Bytes;
 use quick_xml::escape::{minimal_escape, resolve_xml_entity};
 use quick_xml::events::{BytesEnd, BytesStart, BytesText, Event};
@@ -14,6 +13,7 @@ use quick_xml::{Reader, Writer};
 use s3s::S3ErrorCode;
 use std::borrow::Cow;
 use std::fmt::Display;
+use tenfour_ops::transient::TransientKind;
 
 /// A document may become so long, bytes: an `&` in CDATA becomes five.
 const WRITTEN_BYTES_MAX: usize = 8 << 20;

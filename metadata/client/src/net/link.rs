@@ -1,0 +1,433 @@
+//! The asking side: one pipelined connection to one replica, made when it is needed and again after it broke.
+//!
+//! Many requests are under way at once; answers come in any order and are matched by id. An answer that never comes is the
+//! caller's business (its deadline); a connection on which several requests were given up while nothing was heard is given up
+//! itself, so that a peer that vanished without a word does not hold what comes after.
+
+use crate::net::{Frame, FrameReader, Hello, Keys, Kind, Outbox, Role};
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
+use tenfour_rdma::{ClusterKey, Offer, connect_stream, handshake, prepare_stream};
+use tenfour_types::{HostPort, Level, LogLimiter, Scaled, WireEncryption};
+use thiserror::Error;
+use tokio::net::TcpStream;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+/// Connecting and proving the key take at most this long.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
+/// After a connection attempt failed, the next one waits at least this long.
+const RECONNECT_AFTER: Duration = Duration::from_millis(100);
+/// Who is not who it should be stays so until an operator has mended it: each further attempt waits twice as long, up to this.
+const WRONG_PEER_AFTER_MAX: Duration = Duration::from_secs(5);
+/// So many requests in a row given up without an answer, and nothing heard for [`SILENT_AFTER`]: the connection is given up.
+const UNANSWERED_MAX: u64 = 4;
+/// See [`UNANSWERED_MAX`].
+const SILENT_AFTER: Duration = Duration::from_millis(800);
+/// Most requests under way on one connection; more are refused as busy.
+const PENDING_MAX: usize = 16 << 10;
+
+/// Why a request got no answer.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum LinkError {
+    /// Not sent: no connection.
+    #[error("cannot reach {0}: {1}")]
+    Unreachable(HostPort, String),
+    /// Not sent: the other side is not who it should be.
+    #[error("{0} refused, or is not who it should be: {1}")]
+    WrongPeer(HostPort, String),
+    /// Not sent: too large or too many.
+    #[error("the request is too large, or too many are under way")]
+    NotSent,
+    /// Sent, perhaps: the connection broke before the answer.
+    #[error("the connection broke")]
+    Broken,
+}
+
+/// Of the whole process: connections come and go, and each would say it again.
+static TOLD: LazyLock<Mutex<LogLimiter>> = LazyLock::new(Mutex::default);
+
+impl LinkError {
+    /// Puts it into the log, where it was not told within the last minute.
+    pub fn tell(&self, now: Instant) {
+        if let Some(left_out) = TOLD.lock().admit(&self.to_string(), now) {
+            tracing::warn!(error = %self, left_out, "a replica of the metadata service cannot be used");
+        }
+    }
+}
+
+/// Whom this process is on every connection.
+#[derive(Clone)]
+pub struct Identity {
+    pub key: ClusterKey,
+    pub hello: Hello,
+    pub encryption: WireEncryption,
+}
+
+impl Identity {
+    /// That encrypts as the process does.
+    pub fn new(key: ClusterKey, hello: Hello) -> Self {
+        Self { key, hello, encryption: WireEncryption::of_process() }
+    }
+}
+
+/// Whom to find at the other end.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Expect {
+    /// Any replica of the cluster.
+    AnyReplica,
+    /// This replica, in this life of its store.
+    Replica { id: u64, incarnation: u128 },
+}
+
+/// A connection to an address, made on demand.
+pub struct Link {
+    address: HostPort,
+    identity: Identity,
+    expect: Expect,
+    current: Mutex<Option<Arc<Pipe>>>,
+    /// Held while connecting.
+    connecting: tokio::sync::Mutex<Failures>,
+}
+
+/// What is remembered of failed attempts until one succeeds.
+#[derive(Default)]
+struct Failures {
+    last: Option<(Instant, LinkError)>,
+    /// How often in a row somebody else answered.
+    wrong_peers: u32,
+}
+
+impl Failures {
+    /// The last failure, while it is too early for another attempt.
+    fn recent(&self, now: Instant) -> Option<LinkError> {
+        let (when, error) = self.last.as_ref()?;
+        (now.saturating_duration_since(*when) < self.pause()).then(|| error.clone())
+    }
+
+    fn pause(&self) -> Duration {
+        let doubled = RECONNECT_AFTER.saturating_mul(1 << self.wrong_peers.saturating_sub(1).min(16));
+        doubled.min(WRONG_PEER_AFTER_MAX).scaled()
+    }
+
+    /// Says so from the second wrong peer on: the first is told to whoever asked, who may ask no more.
+    fn add(&mut self, error: LinkError, now: Instant) {
+        self.wrong_peers = if matches!(error, LinkError::WrongPeer(..)) { self.wrong_peers + 1 } else { 0 };
+        if self.wrong_peers > 1 {
+            error.tell(now);
+        }
+        self.last = Some((now, error));
+    }
+}
+
+impl Link {
+    pub fn new(address: impl Into<HostPort>, identity: Identity, expect: Expect) -> Self {
+        Self {
+            address: address.into(),
+            identity,
+            expect,
+            current: Mutex::new(None),
+            connecting: tokio::sync::Mutex::default(),
+        }
+    }
+
+    pub fn address(&self) -> &HostPort {
+        &self.address
+    }
+
+    /// The live connection, if there is one.
+    pub fn connected(&self) -> Option<Arc<Pipe>> {
+        self.current.lock().as_ref().filter(|pipe| pipe.is_open()).cloned()
+    }
+
+    /// The live connection, made now if there is none. One caller connects while others wait; a failure is remembered for a moment.
+    pub async fn pipe(&self) -> Result<Arc<Pipe>, LinkError> {
+        if let Some(pipe) = self.connected() {
+            return Ok(pipe);
+        }
+        let mut failures = self.connecting.lock().await;
+        if let Some(pipe) = self.connected() {
+            return Ok(pipe);
+        }
+        if let Some(error) = failures.recent(Instant::now()) {
+            return Err(error);
+        }
+        match self.own_pipe().await {
+            Ok(pipe) => {
+                *failures = Failures::default();
+                *self.current.lock() = Some(Arc::clone(&pipe));
+                Ok(pipe)
+            }
+            Err(error) => {
+                failures.add(error.clone(), Instant::now());
+                Err(error)
+            }
+        }
+    }
+
+    /// A connection for the caller alone, who has to keep it: what others give up on theirs does not end it.
+    pub async fn own_pipe(&self) -> Result<Arc<Pipe>, LinkError> {
+        tokio::time::timeout(CONNECT_TIMEOUT.scaled(), self.connect()).await.unwrap_or_else(|_| {
+            Err(LinkError::Unreachable(self.address.clone(), "no answer in time".to_owned()))
+        })
+    }
+
+    async fn connect(&self) -> Result<Arc<Pipe>, LinkError> {
+        let unreachable = |error: io::Error| LinkError::Unreachable(self.address.clone(), error.to_string());
+        let wrong_peer = |text: String| LinkError::WrongPeer(self.address.clone(), text);
+        let mut stream =
+            connect_stream(&self.address, CONNECT_TIMEOUT.scaled()).await.map_err(unreachable)?;
+        prepare_stream(&stream).map_err(unreachable)?;
+        let Identity { key, hello, encryption } = &self.identity;
+        let ours = hello.offering(Offer::over(&stream, *encryption).map_err(unreachable)?);
+        let proved = handshake::initiate_session(&mut stream, key, &ours.to_bytes()).await;
+        let session = proved.map_err(|error| match error.is_retryable() {
+            true => LinkError::Unreachable(self.address.clone(), error.to_string()),
+            false => wrong_peer(error.to_string()),
+        })?;
+        let theirs = ours.check(session.peer_hello()).map_err(wrong_peer)?;
+        let keys = Keys::agreed(session, &ours, &theirs).map_err(wrong_peer)?;
+        let Role::Replica { id, incarnation } = theirs.role else {
+            return Err(wrong_peer("it is no replica of the metadata service".to_owned()));
+        };
+        match self.expect {
+            Expect::Replica { id: wanted, .. } if wanted != id => {
+                Err(wrong_peer(format!("replica {id} answers where replica {wanted} should be")))
+            }
+            Expect::Replica { incarnation: wanted, .. } if wanted != incarnation => Err(wrong_peer(format!(
+                "replica {id} has lost its store and begun a new one; it must not come back under its old id"
+            ))),
+            _ => Ok(Pipe::start(stream, keys, (id, incarnation), theirs.speaks)),
+        }
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        if let Some(pipe) = self.current.get_mut().take() {
+            pipe.close();
+        }
+    }
+}
+
+type Answer = oneshot::Sender<Frame>;
+
+/// One live connection.
+pub struct Pipe {
+    pub replica: u64,
+    pub incarnation: u128,
+    /// The newest level that the replica speaks.
+    pub speaks: Level,
+    outbox: Arc<Outbox>,
+    shared: Arc<Shared>,
+    tasks: Mutex<Vec<JoinHandle<()>>>,
+}
+
+struct Shared {
+    /// `None` once the connection is over.
+    pending: Mutex<Option<HashMap<u64, Answer>>>,
+    next_id: AtomicU64,
+    started: Instant,
+    /// When something was last heard, milliseconds since `started`.
+    heard_ms: AtomicU64,
+    /// Requests given up since.
+    unanswered: AtomicU64,
+}
+
+impl Pipe {
+    fn start(stream: TcpStream, keys: Keys, (replica, incarnation): (u64, u128), speaks: Level) -> Arc<Self> {
+        let (outbox, frames) = keys.split(stream);
+        let frames = frames.of_answers();
+        let outbox = Arc::new(outbox);
+        let shared = Arc::new(Shared {
+            pending: Mutex::new(Some(HashMap::new())),
+            next_id: AtomicU64::new(1),
+            started: Instant::now(),
+            heard_ms: AtomicU64::new(0),
+            unanswered: AtomicU64::new(0),
+        });
+        let writer = tokio::spawn({
+            let (outbox, shared) = (Arc::clone(&outbox), Arc::clone(&shared));
+            async move {
+                outbox.run().await;
+                shared.end();
+            }
+        });
+        let reader = tokio::spawn({
+            let (outbox, shared) = (Arc::clone(&outbox), Arc::clone(&shared));
+            async move {
+                shared.read(frames).await;
+                shared.end();
+                outbox.close();
+            }
+        });
+        Arc::new(Self {
+            replica,
+            incarnation,
+            speaks,
+            outbox,
+            shared,
+            tasks: Mutex::new(vec![writer, reader]),
+        })
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.shared.pending.lock().is_some()
+    }
+
+    /// Ends the connection; everything that waits for an answer learns that it broke.
+    pub fn close(&self) {
+        self.shared.end();
+        self.outbox.close();
+        for task in self.tasks.lock().drain(..) {
+            task.abort();
+        }
+    }
+
+    /// Sends a request. The future resolves to its answer; dropping it forgets the request.
+    pub fn ask(
+        &self,
+        kind: Kind,
+        group: u16,
+        fill: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
+    ) -> Result<Asked, LinkError> {
+        if self.shared.is_silent() {
+            self.close();
+            return Err(LinkError::Broken);
+        }
+        let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
+        let (answer, receiver) = oneshot::channel();
+        match self.shared.pending.lock().as_mut() {
+            Some(pending) if pending.len() < PENDING_MAX => pending.insert(id, answer),
+            Some(_) => return Err(LinkError::NotSent),
+            None => return Err(LinkError::Broken),
+        };
+        let asked = Asked { id, receiver, shared: Arc::clone(&self.shared) };
+        if !self.outbox.put(|out| Frame::write_with(out, id, kind, group, fill)) {
+            // The outbox may have been closed a moment before the connection counts as over.
+            return Err(if self.outbox.is_closed() { LinkError::Broken } else { LinkError::NotSent });
+        }
+        self.outbox.send_soon();
+        Ok(asked)
+    }
+
+    /// [`Pipe::ask`] and its answer, within a bound.
+    pub async fn ask_within(
+        &self,
+        wait: Duration,
+        kind: Kind,
+        group: u16,
+        fill: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
+    ) -> Result<Frame, LinkError> {
+        let asked = self.ask(kind, group, fill)?;
+        tokio::time::timeout(wait, asked.answer()).await.unwrap_or(Err(LinkError::Broken))
+    }
+}
+
+impl Drop for Pipe {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+/// A request under way.
+pub struct Asked {
+    id: u64,
+    receiver: oneshot::Receiver<Frame>,
+    shared: Arc<Shared>,
+}
+
+impl Asked {
+    /// Waits for the answer.
+    pub async fn answer(mut self) -> Result<Frame, LinkError> {
+        (&mut self.receiver).await.map_err(|_| LinkError::Broken)
+    }
+}
+
+impl Drop for Asked {
+    fn drop(&mut self) {
+        if let Some(pending) = self.shared.pending.lock().as_mut()
+            && pending.remove(&self.id).is_some()
+        {
+            self.shared.unanswered.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Shared {
+    async fn read(&self, mut frames: FrameReader) {
+        while let Ok(Some(frame)) = frames.next().await {
+            self.heard_ms.store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
+            self.unanswered.store(0, Ordering::Relaxed);
+            let waiting = match self.pending.lock().as_mut() {
+                Some(pending) => pending.remove(&frame.id),
+                None => return,
+            };
+            if let Some(answer) = waiting {
+                let _ = answer.send(frame);
+            }
+        }
+    }
+
+    fn is_silent(&self) -> bool {
+        let heard = Duration::from_millis(self.heard_ms.load(Ordering::Relaxed));
+        self.unanswered.load(Ordering::Relaxed) >= UNANSWERED_MAX
+            && self.started.elapsed() > heard + SILENT_AFTER.scaled()
+    }
+
+    fn end(&self) {
+        drop(self.pending.lock().take());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::atomic::AtomicUsize;
+    use tenfour_types::ClusterId;
+    use tokio::net::TcpListener;
+
+    #[tokio::test]
+    async fn a_server_with_another_key_is_asked_ever_more_seldom() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (address, asked) = (listener.local_addr().unwrap(), Arc::<AtomicUsize>::default());
+        let count = Arc::clone(&asked);
+        tokio::spawn(async move {
+            let hello = Hello::new(ClusterId([3; 16]), Role::Replica { id: 1, incarnation: 1 });
+            while let Ok((mut stream, _)) = listener.accept().await {
+                count.fetch_add(1, Ordering::Relaxed);
+                let key = ClusterKey::from_bytes([7; 32]);
+                let _ = handshake::accept(&mut stream, &key, &hello.to_bytes()).await;
+            }
+        });
+        let hello = Hello::new(ClusterId([3; 16]), Role::Client);
+        let identity = Identity::new(ClusterKey::from_bytes([8; 32]), hello);
+        let link = Link::new(address, identity, Expect::AnyReplica);
+        let until = Instant::now() + Duration::from_secs(2);
+        while Instant::now() < until {
+            assert!(matches!(link.pipe().await, Err(LinkError::WrongPeer(..))));
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        // At 0, 100, 300, 700 and 1,500 ms, or later.
+        assert!((1..=5).contains(&asked.load(Ordering::Relaxed)), "{asked:?}");
+    }
+
+    #[test]
+    fn who_cannot_be_reached_is_tried_again_at_once_and_a_stranger_within_seconds() {
+        let (mut failures, now) = (Failures::default(), Instant::now());
+        let address = HostPort::from(std::net::SocketAddr::from(([127, 0, 0, 1], 1)));
+        let mut pauses = |error: fn(HostPort) -> LinkError| {
+            std::array::from_fn::<_, 9, _>(|_| {
+                failures.add(error(address.clone()), now);
+                failures.pause().as_millis()
+            })
+        };
+        let wrong_peer = |at| LinkError::WrongPeer(at, String::new());
+        assert_eq!(pauses(wrong_peer), [100, 200, 400, 800, 1600, 3200, 5000, 5000, 5000]);
+        assert_eq!(pauses(|at| LinkError::Unreachable(at, String::new())), [100; 9]);
+    }
+}
