@@ -169,7 +169,7 @@ impl Gateway {
         let has_versions = AtomicBool::new(false);
         let command = |bucket: &OpenBucket, id: CommandId| {
             has_versions.store(bucket.has_versions(), Ordering::Relaxed);
-            to.command(bucket, id, &summary, modified_ms, (extents.clone(), rows.clone()))
+            commit_command(to, bucket, id, &summary, modified_ms, (extents.clone(), rows.clone()))
         };
         let committed = self.commit_stripes(who, authorised, to.key(), Some(bucket), tickets, command).await;
         let (version, done) = committed.map_err(write_error)?;
@@ -326,41 +326,31 @@ impl Durable {
     }
 }
 
-impl Destination {
-    fn key(&self) -> &ObjectKey {
-        match self {
-            Self::Object { key, .. } | Self::Part { key, .. } => key,
+/// The command that makes the stripes this object or part.
+fn commit_command(
+    to: &Destination,
+    bucket: &OpenBucket,
+    id: CommandId,
+    summary: &Summary,
+    modified_ms: u64,
+    (extents, stripes): (Vec<Extent>, Vec<StripeRow>),
+) -> IndexCommand {
+    let size = extents.iter().map(|extent| u64::from(extent.bytes)).sum();
+    let Summary { etag, checksums } = summary.clone();
+    match to.clone() {
+        Destination::Object { key, headers, precondition } => {
+            let body = Body::Extents(extents);
+            let (headers, attributes) = split(headers);
+            let manifest = Manifest { version: id, size, etag, modified_ms, checksums, headers, body };
+            let (new, bucket) = (bucket.new_version(&key, attributes, modified_ms), bucket.id);
+            match new {
+                None => IndexCommand::PutObject { bucket, key, precondition, manifest, stripes },
+                Some(new) => IndexCommand::PutVersion { bucket, key, precondition, manifest, stripes, new },
+            }
         }
-    }
-
-    /// The command that makes the stripes this object or part.
-    fn command(
-        &self,
-        bucket: &OpenBucket,
-        id: CommandId,
-        summary: &Summary,
-        modified_ms: u64,
-        (extents, stripes): (Vec<Extent>, Vec<StripeRow>),
-    ) -> IndexCommand {
-        let size = extents.iter().map(|extent| u64::from(extent.bytes)).sum();
-        let Summary { etag, checksums } = summary.clone();
-        match self.clone() {
-            Self::Object { key, headers, precondition } => {
-                let body = Body::Extents(extents);
-                let (headers, attributes) = split(headers);
-                let manifest = Manifest { version: id, size, etag, modified_ms, checksums, headers, body };
-                let (new, bucket) = (bucket.new_version(&key, attributes, modified_ms), bucket.id);
-                match new {
-                    None => IndexCommand::PutObject { bucket, key, precondition, manifest, stripes },
-                    Some(new) => {
-                        IndexCommand::PutVersion { bucket, key, precondition, manifest, stripes, new }
-                    }
-                }
-            }
-            Self::Part { key, upload, number } => {
-                let part = Part { number, version: id, size, etag, checksums, modified_ms, extents };
-                IndexCommand::PutPart { bucket: bucket.id, key, upload, part, stripes }
-            }
+        Destination::Part { key, upload, number } => {
+            let part = Part { number, version: id, size, etag, checksums, modified_ms, extents };
+            IndexCommand::PutPart { bucket: bucket.id, key, upload, part, stripes }
         }
     }
 }

@@ -162,6 +162,7 @@ pub struct Relay {
 }
 
 impl Relay {
+    /// Reads `size` bytes from `from`, and computes the checksums of the kinds in `kept`.
     pub fn new(from: Box<dyn Sink>, size: u64, kept: Vec<ChecksumKind>) -> Self {
         Self { from, rest: Bytes::new(), size, passed: 0, hashers: Some(Hashers::new(kept)), failure: None }
     }

@@ -226,6 +226,7 @@ impl Stage {
         Measured { stage: self, begin: None, busy_nanos: 0, work: Box::pin(work) }
     }
 
+    /// Records one run of the stage.
     pub fn add(&self, wall_nanos: u64, busy_nanos: u64) {
         self.times.fetch_add(1, Ordering::Relaxed);
         self.wall_nanos.fetch_add(wall_nanos, Ordering::Relaxed);

@@ -254,6 +254,15 @@ pub enum Destination {
     },
 }
 
+impl Destination {
+    /// The key of the object.
+    pub fn key(&self) -> &ObjectKey {
+        match self {
+            Self::Object { key, .. } | Self::Part { key, .. } => key,
+        }
+    }
+}
+
 /// Durable and visible.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stored {

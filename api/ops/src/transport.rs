@@ -82,12 +82,14 @@ impl TrafficByTransport {
         }
     }
 
+    /// Counts a shard written to a node.
     pub fn stored(&self, provider: Provider, bytes: usize) {
         let traffic = self.of(provider);
         traffic.stored_shards.fetch_add(1, Ordering::Relaxed);
         traffic.stored_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
+    /// Counts a shard read from a node.
     pub fn fetched(&self, provider: Provider, bytes: usize) {
         let traffic = self.of(provider);
         traffic.fetched_shards.fetch_add(1, Ordering::Relaxed);

@@ -14,7 +14,7 @@ use tenfour_ops::headers::{check_size, is_kept};
 use tenfour_ops::reading::{self, Known, Opened};
 use tenfour_ops::refusal::{Refusal, slow_down};
 use tenfour_ops::requester::Wants;
-use tenfour_ops::transfer::{Destination, ReadError, Reading, Sink, Stored, Summary, Wanted};
+use tenfour_ops::transfer::{Destination, ReadError, Reading, Stored, Summary, Wanted};
 use tenfour_ops::{OpError, actions, attributes, facts, retention};
 use tenfour_rdma::{Buffer, Completion, OperationError, Remote};
 use tenfour_types::limits::PARTS_MAX;

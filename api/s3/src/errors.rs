@@ -6,29 +6,6 @@ use s3s::{S3Error, S3ErrorCode};
 use std::borrow::Cow;
 pub use tenfour_ops::refusal::Refusal;
 
-impl From<Refusal> for S3Error {
-    fn from(refusal: Refusal) -> Self {
-        // Over HTTP this is 400 InvalidPart, as Ceph's s3-tests expect; the native protocol keeps its own code.
-        if refusal.code() == "InvalidPartNumber" {
-            return S3Error::with_message(S3ErrorCode::InvalidPart, refusal.message().to_owned());
-        }
-        let code = S3ErrorCode::from_bytes(refusal.code().as_bytes()).unwrap_or(S3ErrorCode::InternalError);
-        let mut error = S3Error::with_message(code, refusal.message().to_owned());
-        if let Some(status) = refusal.status().and_then(|status| StatusCode::from_u16(status).ok()) {
-            error.set_status_code(status);
-        }
-        if !refusal.headers().is_empty() {
-            // The library puts these in place of its own. One whose value cannot be sent is left out.
-            let own = [("content-type", HeaderValue::from_static("application/xml"))];
-            let given = refusal.headers().iter();
-            let given = given.filter_map(|(name, value)| Some((*name, HeaderValue::from_str(value).ok()?)));
-            let all = own.into_iter().chain(given);
-            error.set_headers(all.map(|(name, value)| (HeaderName::from_static(name), value)).collect());
-        }
-        error
-    }
-}
-
 /// A refusal with a code whose status is S3's own.
 pub fn refusal(code: S3ErrorCode, message: impl Into<Cow<'static, str>>) -> Refusal {
     Refusal::new(code.as_str().to_owned(), message)
@@ -47,7 +24,25 @@ pub fn not_implemented(what: &str) -> Refusal {
 
 /// As the library wants it.
 pub fn s3(error: impl Into<Refusal>) -> S3Error {
-    error.into().into()
+    let refusal: Refusal = error.into();
+    // Over HTTP this is 400 InvalidPart, as Ceph's s3-tests expect; the native protocol keeps its own code.
+    if refusal.code() == "InvalidPartNumber" {
+        return S3Error::with_message(S3ErrorCode::InvalidPart, refusal.message().to_owned());
+    }
+    let code = S3ErrorCode::from_bytes(refusal.code().as_bytes()).unwrap_or(S3ErrorCode::InternalError);
+    let mut error = S3Error::with_message(code, refusal.message().to_owned());
+    if let Some(status) = refusal.status().and_then(|status| StatusCode::from_u16(status).ok()) {
+        error.set_status_code(status);
+    }
+    if !refusal.headers().is_empty() {
+        // The library puts these in place of its own. One whose value cannot be sent is left out.
+        let own = [("content-type", HeaderValue::from_static("application/xml"))];
+        let given = refusal.headers().iter();
+        let given = given.filter_map(|(name, value)| Some((*name, HeaderValue::from_str(value).ok()?)));
+        let all = own.into_iter().chain(given);
+        error.set_headers(all.map(|(name, value)| (HeaderName::from_static(name), value)).collect());
+    }
+    error
 }
 
 /// Names the region that a bucket is in.

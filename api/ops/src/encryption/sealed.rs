@@ -3,7 +3,6 @@
 use super::by_default::Rule;
 use super::permission::KeyUse;
 use crate::transfer::{AccessError, Asker, Authorise, Digested, Source, SourceError, Summary};
-use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_encryption::DataKey;
 use tenfour_metadata_client::api::{Bucket, Config};

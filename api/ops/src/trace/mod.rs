@@ -50,8 +50,11 @@ struct Wait {
 /// A shard, and who was asked to store or send it.
 #[derive(Clone, Copy, Debug)]
 pub struct Shard {
+    /// `None` if the target is not in the cluster map.
     pub node: Option<NodeId>,
+    /// The disk that the request was sent to.
     pub target: TargetId,
+    /// The shard's position in its stripe.
     pub index: ShardIndex,
 }
 
