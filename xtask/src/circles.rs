@@ -3,9 +3,7 @@
 //! A module stands for all that is below it. What a module and its own children take from each other is not looked at, and neither are unit
 //! tests. It is a textual check: paths that begin with `crate`, `self`, `super` or a child's name are followed, also through `pub use`.
 
-mod source;
-
-use source::{files, split};
+use crate::source::{files, split};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// It stands where the operating system does, in which everything calls everything.

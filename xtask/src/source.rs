@@ -1,7 +1,5 @@
 //! The sources of the workspace, as the rules of the house read them: files by their ending, and code without comments and literals.
 
-#![allow(dead_code, reason = "each test program uses a part of it")]
-
 use std::fs;
 use std::path::{Path, PathBuf};
 

@@ -3,9 +3,7 @@
 //! It is a textual check: in Rust it strips comments and literals and looks at words, and it does not expand macros. What clippy can
 //! say (`unwrap`, undocumented `unsafe` blocks, `todo!`) is clippy's business.
 
-mod source;
-
-use source::{files, root, split};
+use crate::source::{files, root, split};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,0 +1,11 @@
+//! Checks of the repository itself. Run them with `cargo test -p xtask`; they build no product crate.
+//!
+//! - `edges`: which crate may depend on which. A new crate needs a row in its table.
+//! - `circles`: no import cycles among the modules of a crate.
+//! - `tidy`: module comments, where `unsafe` is allowed, paths named in documents, fuzz targets.
+#![cfg(test)]
+
+mod circles;
+mod edges;
+mod source;
+mod tidy;
