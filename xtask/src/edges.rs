@@ -7,63 +7,56 @@ use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::process::Command;
 
-/// Each crate and the crates of the workspace that it may depend on.
-const MAY_KNOW: &[(&str, &[&str])] = &[
-    ("types", &[]),
-    ("access", &["types"]),
-    ("encryption", &["types"]),
-    ("erasure", &["types"]),
-    ("placement", &["types"]),
-    ("rdma", &["types"]),
-    ("gpu", &["types", "erasure"]),
-    ("metadata", &["types", "placement", "rdma"]),
-    ("report", &["types", "placement", "metadata"]),
-    ("console", &[]),
-    ("node", &["types", "erasure", "placement", "rdma", "metadata"]),
-    (
-        "gateway",
-        &["types", "access", "encryption", "erasure", "placement", "rdma", "metadata", "report", "console"],
-    ),
-    ("client", &["types", "rdma", "gpu"]),
-    ("c", &["types", "rdma", "client"]),
-    ("python", &["types", "rdma", "client"]),
-    (
-        "cli",
-        &[
-            "types",
-            "access",
-            "encryption",
-            "erasure",
-            "gpu",
-            "placement",
-            "rdma",
-            "metadata",
-            "report",
-            "node",
-            "gateway",
-            "client",
-        ],
-    ),
-    ("chaos", &["types", "erasure", "placement", "rdma", "metadata", "node", "gateway", "client", "cli"]),
-    ("sim-kernel", &[]),
-    ("sim", &["types", "metadata", "client", "cli", "chaos", "sim-kernel"]),
+/// Each crate and the crates of the workspace that it may depend on, separated by spaces.
+#[rustfmt::skip]
+const MAY_KNOW: &[(&str, &str)] = &[
+    ("types", ""),
+    ("access", "types"),
+    ("encryption", "types"),
+    ("erasure", "types"),
+    ("placement", "types"),
+    ("rdma", "types"),
+    ("outbound", "types"),
+    ("console", ""),
+    ("gpu", "types erasure"),
+    ("metadata-client", "types placement rdma"),
+    ("metadata", "types placement rdma metadata-client"),
+    ("report", "types placement metadata-client"),
+    ("node", "types erasure placement rdma metadata-client"),
+    ("kms", "types access encryption metadata-client outbound"),
+    ("ops", "types access encryption erasure rdma metadata-client outbound kms"),
+    ("gateway", "types access encryption erasure rdma metadata-client outbound kms placement ops"),
+    ("api-rdma", "types access encryption erasure rdma metadata-client outbound kms ops"),
+    ("s3", "types access encryption erasure rdma metadata-client outbound kms ops api-rdma"),
+    ("admin", "types access encryption erasure rdma metadata-client outbound kms ops s3 report console"),
+    ("client", "types rdma gpu"),
+    ("c", "types rdma client"),
+    ("python", "types rdma client"),
+    ("daemon", "types access encryption erasure rdma metadata-client outbound kms gpu placement metadata report node ops gateway api-rdma s3 admin"),
+    ("doctor", "types rdma metadata-client report node daemon"),
+    ("bench", "types access encryption erasure rdma metadata-client outbound kms gpu placement metadata report ops gateway client daemon"),
+    ("cli", "types access encryption erasure rdma metadata-client outbound kms gpu placement metadata report node ops gateway api-rdma s3 admin client daemon doctor bench"),
+    ("chaos", "types erasure placement rdma metadata-client metadata node ops gateway client daemon bench"),
+    ("sim-kernel", ""),
+    ("sim", "types metadata-client metadata client daemon chaos sim-kernel"),
+    ("xtask", ""),
 ];
 
 /// Outside crates, and the only crates of the workspace that may depend on them.
 const ONLY_IN: &[(&str, &[&str])] = &[
     ("openraft", &["metadata"]),
     ("sled", &["metadata"]),
-    ("s3s", &["gateway"]),
+    ("s3s", &["s3", "admin"]),
     ("cudarc", &["gpu"]),
     ("reed-solomon-erasure", &["erasure"]),
-    ("anyhow", &["cli", "chaos", "sim"]),
-    ("hyper", &["gateway", "client", "cli"]),
-    (
-        "tokio",
-        &["rdma", "metadata", "report", "node", "gateway", "client", "c", "python", "cli", "chaos", "sim"],
-    ),
+    ("anyhow", &["daemon", "doctor", "bench", "cli", "chaos", "sim"]),
+    ("hyper", &["outbound", "kms", "s3", "admin", "client", "daemon", "cli"]),
     ("pyo3", &["python"]),
 ];
+
+/// Crates that must stay free of an async runtime.
+const WITHOUT_TOKIO: &[&str] =
+    &["types", "access", "encryption", "erasure", "placement", "console", "gpu", "sim-kernel"];
 
 /// What `cargo metadata` tells.
 #[derive(Deserialize)]
@@ -100,11 +93,14 @@ fn violations(edges: &[Edge]) -> Vec<String> {
         let outside = ONLY_IN.iter().find(|(name, _)| name == to).map(|(_, allowed)| *allowed);
         match (inside, outside) {
             (None, _) => found.push(format!("{from} is not in the table of crates")),
-            (Some(allowed), _) if known(to) && !allowed.contains(&to.as_str()) => {
+            (Some(allowed), _) if known(to) && !allowed.split(' ').any(|name| name == to) => {
                 found.push(format!("{from} must not know {to}"));
             }
             (_, Some(rooms)) if !rooms.contains(&from.as_str()) => {
                 found.push(format!("{from} must not use {to}: only {} may", rooms.join(", ")));
+            }
+            _ if to == "tokio" && WITHOUT_TOKIO.contains(&from.as_str()) => {
+                found.push(format!("{from} must not use tokio"));
             }
             _ => {}
         }
@@ -135,7 +131,7 @@ fn declared_edges() -> Vec<Edge> {
 #[test]
 fn the_workspace_has_only_the_edges_of_the_table() {
     let edges = declared_edges();
-    assert!(edges.iter().any(|edge| edge.from == "cli" && edge.to == "gateway"), "the edges were read");
+    assert!(edges.iter().any(|edge| edge.from == "node" && edge.to == "types"), "the edges were read");
     let found = violations(&edges);
     assert!(found.is_empty(), "edges that docs/ARCHITECTURE.md rules out:\n  {}", found.join("\n  "));
 }
@@ -149,6 +145,9 @@ fn a_forbidden_edge_is_found() {
         ("metadata", "node", "metadata must not know node"),
         ("gateway", "node", "gateway must not know node"),
         ("node", "gateway", "node must not know gateway"),
+        ("gateway", "s3", "gateway must not know s3"),
+        ("node", "metadata", "node must not know metadata"),
+        ("placement", "tokio", "placement must not use tokio"),
         ("report", "gateway", "report must not know gateway"),
         ("gateway", "gpu", "gateway must not know gpu"),
         ("gpu", "node", "gpu must not know node"),
@@ -156,7 +155,7 @@ fn a_forbidden_edge_is_found() {
         ("cli", "chaos", "cli must not know chaos"),
         ("python", "gateway", "python must not know gateway"),
         ("cli", "pyo3", "cli must not use pyo3: only python may"),
-        ("node", "s3s", "node must not use s3s: only gateway may"),
+        ("node", "s3s", "node must not use s3s: only s3, admin may"),
         ("attic", "types", "attic is not in the table of crates"),
     ] {
         assert_eq!(violations(&[edge("node", "erasure"), edge(from, to)]), [sentence]);
@@ -167,8 +166,8 @@ fn a_forbidden_edge_is_found() {
 #[test]
 fn the_table_has_no_way_back() {
     for (position, (name, allowed)) in MAY_KNOW.iter().enumerate() {
-        for known in *allowed {
-            let above = MAY_KNOW.iter().take(position).any(|(earlier, _)| earlier == known);
+        for known in allowed.split_whitespace() {
+            let above = MAY_KNOW.iter().take(position).any(|(earlier, _)| *earlier == known);
             assert!(above, "{name} may know {known}, which does not stand above it");
         }
     }

@@ -57,10 +57,10 @@ fn named_paths(document: &str, text: &str) -> Vec<PathBuf> {
     let links = links.filter(|link| !link.is_empty() && !link.contains(':')).map(|link| folder.join(link));
     let is_path = |quoted: &&str| {
         quoted.chars().all(|next| next.is_ascii_alphanumeric() || "/_-.".contains(next))
-            && quoted.split_once('/').is_some_and(|(first, _)| {
-                first.starts_with(|next: char| next.is_ascii_lowercase())
-                    && root().join(first).join("Cargo.toml").is_file()
-            })
+            && quoted.starts_with(|next: char| next.is_ascii_lowercase())
+            && quoted
+                .match_indices('/')
+                .any(|(at, _)| root().join(&quoted[..at]).join("Cargo.toml").is_file())
     };
     let quoted = text.split('`').skip(1).step_by(2).filter(is_path).map(|path| root().join(path));
     links.chain(quoted).collect()
