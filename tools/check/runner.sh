@@ -28,9 +28,9 @@ mode_is() { [[ $mode == "$1" ]]; }
 # Named stages are picked from all modes.
 mode_includes() { mode_is "$1" || mode_is named || { mode_is verbs && [[ $1 == full ]]; }; }
 
-# With job control, stages do not inherit an ignored SIGINT. `timeout` passes the signal on to a stage's process group.
+# With job control, each stage has its own process group, which ends with this script, and does not ignore SIGINT.
 set -m
-trap 'kill "${pids[@]}" 2>/dev/null' EXIT
+trap 'kill -- "${pids[@]/#/-}" 2>/dev/null' EXIT
 
 start() { # NICENESS NAME COMMAND...
     local niceness=$1 name=$2
