@@ -2,6 +2,7 @@
 //!
 //! It keeps no state but its connections and never retries: a load generator must see every failure. The SDK, which does, and which
 //! speaks S3 over RDMA, is [`native`].
+#![warn(missing_docs)]
 
 mod body;
 mod multipart;

@@ -9,6 +9,7 @@
 //!
 //! Invariant: no length, alignment or set of lost shards makes a call panic; what cannot be done is a [`CodecError`], and then
 //! no output byte was written, except where the bytes themselves turn out to be bad ([`CodecError::BadShard`]).
+#![warn(missing_docs)]
 
 #[cfg(feature = "bench")]
 pub mod bench;

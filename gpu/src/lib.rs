@@ -11,6 +11,7 @@
 //! Not here, on purpose: nodes and gateways, and any link to CUDA at build time: a machine without a driver is a normal machine.
 //!
 //! Invariant: no caller waits for a device without a limit, and gets bytes of it that nobody checked.
+#![warn(missing_docs)]
 
 mod choice;
 mod codec;

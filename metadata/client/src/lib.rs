@@ -8,7 +8,6 @@ pub mod backup;
 pub mod client;
 pub mod folder;
 pub mod integrity;
-#[allow(missing_docs, reason = "public only for the service's side of the protocol")]
 pub mod net;
 
 pub use client::{
