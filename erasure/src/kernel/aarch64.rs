@@ -1,6 +1,6 @@
 //! The kernel of AArch64: nibble tables looked up by `tbl`, 16 bytes at a time.
 //!
-//! `./check` runs it emulated; on a processor it has not been measured.
+//! `./check verbs` runs it emulated; on a processor it has not been measured.
 //!
 //! Sums are left to a second pass in cache, which multiplies as widely as a fold in these registers would: counted by LLVM's model of
 //! Neoverse V2, the fold would save nothing.
