@@ -15,5 +15,6 @@ mod table;
 
 pub use raft::{RaftTiming, index_groups};
 pub use server::{
-    HandOut, Joiner, LOG_ARCHIVE_BYTES_DEFAULT, MetadataServer, MetadataServerConfig, StartError,
+    HandOut, HandOutError, Joiner, LOG_ARCHIVE_BYTES_DEFAULT, MetadataServer, MetadataServerConfig,
+    StartError,
 };

@@ -10,6 +10,7 @@ mod nodes;
 pub use discovery::{Discovered, discover};
 pub use nodes::NodePlace;
 
+use crate::peer::FetchError;
 use crate::store::{Held, OfflineTarget, OpenError, Page, ShardKey};
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -19,31 +20,43 @@ use std::sync::Arc;
 use tenfour_metadata_client::backup::{Backup, HeldShard, InUse, Part, SealError, open, piece};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::limits::{DATA_SHARDS, DIGEST_BYTES, TOTAL_SHARDS};
+use tenfour_types::shard_service::ShardError;
 use tenfour_types::{ClusterId, Digest, MetaGroupId, NodeId, ShardIndex, StripeId, TargetId, Wire};
 use thiserror::Error;
 
 /// Names that are looked up at once where many follow.
 const COPIES_AT_ONCE: usize = 4096;
 
+/// Why a local or remote target cannot be read.
+#[derive(Debug, thiserror::Error)]
+enum TargetError {
+    #[error(transparent)]
+    Index(fjall::Error),
+    #[error(transparent)]
+    Shard(ShardError),
+    #[error(transparent)]
+    Remote(FetchError),
+}
+
 /// A target that can be read without metadata. All of it blocks.
 trait Readable: Send + Sync {
     /// Whose it is.
     fn id(&self) -> (NodeId, TargetId);
     /// The copies after a name, in order, about `most` of them.
-    fn copies(&self, after: Option<ShardKey>, most: usize) -> Result<Page, String>;
+    fn copies(&self, after: Option<ShardKey>, most: usize) -> Result<Page, TargetError>;
     /// A shard's payload, verified.
-    fn read(&self, held: &Held) -> Result<Vec<u8>, String>;
+    fn read(&self, held: &Held) -> Result<Vec<u8>, TargetError>;
 }
 
 impl Readable for OfflineTarget {
     fn id(&self) -> (NodeId, TargetId) {
         (self.superblock().node, self.superblock().target)
     }
-    fn copies(&self, after: Option<ShardKey>, most: usize) -> Result<Page, String> {
-        Self::copies(self, after, most).map_err(|error| error.to_string())
+    fn copies(&self, after: Option<ShardKey>, most: usize) -> Result<Page, TargetError> {
+        Self::copies(self, after, most).map_err(TargetError::Index)
     }
-    fn read(&self, held: &Held) -> Result<Vec<u8>, String> {
-        Self::read(self, &held.key).map_err(|error| error.to_string())
+    fn read(&self, held: &Held) -> Result<Vec<u8>, TargetError> {
+        Self::read(self, &held.key).map_err(TargetError::Shard)
     }
 }
 

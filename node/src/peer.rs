@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_rdma::{Buffer, ConnectOptions, Connection, Domain, Endpoint, Received, Remote};
+use tenfour_rdma::{Buffer, ConnectError, ConnectOptions, Connection, Domain, Endpoint, Received, Remote};
 use tenfour_types::shard_service::{FromNode, Hello, ShardError, ShardTable, ToNode};
 use tenfour_types::{NodeId, Scaled, Wire};
 use tokio::sync::oneshot;
@@ -35,6 +35,17 @@ pub(crate) enum FetchError {
     Memory,
 }
 
+/// Why a connection to another node failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PeerError {
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    #[error("another node or cluster answers")]
+    WrongNode,
+    #[error("its first message is not what it should be")]
+    UnexpectedMessage,
+}
+
 pub(crate) struct Peer {
     node: NodeId,
     connection: Connection,
@@ -50,19 +61,23 @@ struct Waiting {
 }
 
 impl Peer {
-    /// Connects to the node that `hello` is for; in words, why not.
-    pub(crate) async fn connect(domain: &Domain, endpoint: &Endpoint, hello: &Hello) -> Result<Self, String> {
+    /// Connects to the node that `hello` is for.
+    pub(crate) async fn connect(
+        domain: &Domain,
+        endpoint: &Endpoint,
+        hello: &Hello,
+    ) -> Result<Self, PeerError> {
         let options = ConnectOptions { private_data: hello.to_bytes(), deadline: CONNECT_DEADLINE };
-        let connection = domain.connect(endpoint, options).await.map_err(|error| error.to_string())?;
+        let connection = domain.connect(endpoint, options).await?;
         let is_meant = |answer: &Hello| {
             answer.cluster == hello.cluster && (answer.node == hello.node || hello.is_to_whoever_answers())
         };
         let answer = Hello::from_bytes(connection.peer_private_data()).ok().filter(is_meant);
-        let node = answer.ok_or("another node or cluster answers")?.node;
+        let node = answer.ok_or(PeerError::WrongNode)?.node;
         match timeout(CONNECT_DEADLINE.scaled(), connection.recv()).await {
             Ok(Ok(Received::Message(message)))
                 if matches!(FromNode::from_bytes(&message), Ok(FromNode::Slots { .. })) => {}
-            _ => return Err("its first message is not what it should be".to_owned()),
+            _ => return Err(PeerError::UnexpectedMessage),
         }
         let waiting = Arc::new(Mutex::new(Waiting { last: 0, answers: Some(HashMap::new()) }));
         let listening = tokio::spawn(listen(connection.clone(), Arc::clone(&waiting)));

@@ -8,6 +8,17 @@ use std::time::{Duration, SystemTime};
 const UNITS: [(&str, u64); 5] =
     [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
+/// A quantity that cannot be parsed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum UnitError {
+    /// Not a [`ByteSize`].
+    #[error("{0:?} is not a size (write it like 512, 64KiB, 1.5GiB)")]
+    Size(String),
+    /// Not a [`Period`].
+    #[error("{0:?} is not a length of time (write it like 10min, 90s, 1h, 0)")]
+    Period(String),
+}
+
 /// A number of bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct ByteSize(pub u64);
@@ -24,9 +35,9 @@ impl ByteSize {
 }
 
 impl FromStr for ByteSize {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
-        let malformed = || format!("{text:?} is not a size (write it like 512, 64KiB, 1.5GiB)");
+    type Err = UnitError;
+    fn from_str(text: &str) -> Result<Self, UnitError> {
+        let malformed = || UnitError::Size(text.to_owned());
         let trimmed = text.trim();
         let (number, factor) = UNITS
             .iter()
@@ -93,9 +104,9 @@ const PERIODS: [(&str, u64); 5] =
     [("days", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("ms", 1), ("s", 1000)];
 
 impl FromStr for Period {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
-        let malformed = || format!("{text:?} is not a length of time (write it like 10min, 90s, 1h, 0)");
+    type Err = UnitError;
+    fn from_str(text: &str) -> Result<Self, UnitError> {
+        let malformed = || UnitError::Period(text.to_owned());
         let trimmed = text.trim();
         if trimmed == "0" {
             return Ok(Self(Duration::ZERO));

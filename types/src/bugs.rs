@@ -56,6 +56,11 @@ pub enum Bug {
     DeadCoreIgnored,
 }
 
+/// No planted bug has the given name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("they are {}", Bug::ALL.map(Bug::name).join(", "))]
+pub struct UnknownBug;
+
 impl Bug {
     /// All of them.
     pub const ALL: [Self; 20] = [
@@ -82,10 +87,8 @@ impl Bug {
     ];
 
     /// The one of that name.
-    pub fn named(name: &str) -> Result<Self, String> {
-        let known = || Self::ALL.map(Self::name).join(", ");
-        let found = Self::ALL.into_iter().find(|bug| bug.name() == name);
-        found.ok_or_else(|| format!("they are {}", known()))
+    pub fn named(name: &str) -> Result<Self, UnknownBug> {
+        Self::ALL.into_iter().find(|bug| bug.name() == name).ok_or(UnknownBug)
     }
 
     /// As it is chosen.

@@ -49,7 +49,7 @@ impl Drop for HandedOut {
 
 /// For the process of a replica with this configuration, from the file that it was read from.
 pub fn hand_out(path: PathBuf, file: MetaFile) -> HandOut {
-    Arc::new(move |joiner| give(&path, &file, joiner).map_err(|error| format!("{error:#}")))
+    Arc::new(move |joiner| give(&path, &file, joiner).map_err(|error| format!("{error:#}").into()))
 }
 
 fn give(path: &Path, file: &MetaFile, joiner: &Joiner) -> Result<Vec<u8>> {

@@ -14,8 +14,9 @@ use crate::raft::{AnswerCluster, Failure, Links, Machine, Outcome, Question, Rea
 use crate::raft_types::{ENVELOPE_BYTES_MAX, LogId, Raft, Replica, TypeConfig, Vote};
 use crate::store::{GroupArchive, JOIN_ANEW, LogStore};
 use bytes::Bytes;
+use openraft::error::{Fatal, RaftError};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
-use openraft::{Config, SnapshotPolicy};
+use openraft::{Config, ConfigError, SnapshotPolicy};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,6 +34,23 @@ const CHECKPOINT_ENTRIES: u64 = 20_000;
 /// The log is checkpointed and purged when so many bytes came since.
 const CHECKPOINT_BYTES: u64 = 64 << 20;
 const ENTRIES_PER_MESSAGE: u64 = 512;
+
+/// Why a group cannot start, or cannot handle a peer's request.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum GroupError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Start(Box<Fatal<u64>>),
+    #[error(transparent)]
+    Raft(Box<RaftError<u64>>),
+    #[error(
+        "the leader's log lacks entries that this replica has applied, up to index {applied}: a majority has lost acknowledged writes, probably because a \
+                 replica was restored from a snapshot. This replica's directory may hold the only copy. To go back to its state, stop all replicas and run \
+                 `tenfour admin restore-metadata --from-replica` on it; to accept the loss, move the directory aside and {JOIN_ANEW}"
+    )]
+    Diverged { applied: u64 },
+}
 
 pub(crate) struct GroupConfig {
     pub(crate) group: MetaGroupId,
@@ -69,7 +87,7 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    pub(crate) async fn start(config: GroupConfig) -> Result<Self, String> {
+    pub(crate) async fn start(config: GroupConfig) -> Result<Self, GroupError> {
         let GroupConfig {
             group,
             replica,
@@ -89,7 +107,12 @@ impl Group {
         let raft_config = raft_config(group, timing, left.is_none())?;
         let starting =
             Box::pin(Raft::new(replica, Arc::new(raft_config), factory, log.clone(), machine.clone()));
-        let raft = network.supervisor.clone().run(starting).await.map_err(|error| error.to_string())?;
+        let raft = network
+            .supervisor
+            .clone()
+            .run(starting)
+            .await
+            .map_err(|error| GroupError::Start(error.into()))?;
         let pulse = Pulse::start(raft.clone(), Arc::clone(&network), machine.applied(), timing);
         let (commands, waiting_commands) = mpsc::channel(WAITING_MAX);
         let (reads, waiting_reads) = mpsc::channel(WAITING_MAX);
@@ -184,7 +207,7 @@ impl Group {
     }
 
     /// Handles a candidate's request for this replica's vote.
-    pub(crate) async fn vote(&self, request: VoteRequest<u64>) -> Result<VoteResponse<u64>, String> {
+    pub(crate) async fn vote(&self, request: VoteRequest<u64>) -> Result<VoteResponse<u64>, GroupError> {
         if let Some(rejection) = self.pulse.refuses() {
             return Ok(rejection);
         }
@@ -194,26 +217,21 @@ impl Group {
         {
             return Ok(rejection);
         }
-        self.raft.vote(request).await.map_err(|error| error.to_string())
+        self.raft.vote(request).await.map_err(|error| GroupError::Raft(error.into()))
     }
 
     /// Handles a leader's entries or heartbeat.
     pub(crate) async fn append(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendEntriesResponse<u64>, String> {
+    ) -> Result<AppendEntriesResponse<u64>, GroupError> {
         if let Some(applied) = self.contradicted_by(&request) {
-            let reason = format!(
-                "the leader's log lacks entries that this replica has applied, up to index {}: a majority has lost acknowledged writes, probably because a \
-                 replica was restored from a snapshot. This replica's directory may hold the only copy. To go back to its state, stop all replicas and run \
-                 `tenfour admin restore-metadata --from-replica` on it; to accept the loss, move the directory aside and {JOIN_ANEW}",
-                applied.index
-            );
-            self.network.supervisor.fail(reason.clone());
-            return Err(reason);
+            let error = GroupError::Diverged { applied: applied.index };
+            self.network.supervisor.fail(error.to_string());
+            return Err(error);
         }
         self.network.vote_guard.hear_commit(request.leader_commit);
-        self.raft.append_entries(request).await.map_err(|error| error.to_string())
+        self.raft.append_entries(request).await.map_err(|error| GroupError::Raft(error.into()))
     }
 
     /// The last applied entry, if a current leader has an entry of a later term at or before its index. Raft rules that out unless voters forgot what they
@@ -359,7 +377,7 @@ struct Checkpointed {
     newest: Newest,
 }
 
-fn raft_config(group: MetaGroupId, timing: RaftTiming, may_stand: bool) -> Result<Config, String> {
+fn raft_config(group: MetaGroupId, timing: RaftTiming, may_stand: bool) -> Result<Config, ConfigError> {
     let ms = |duration: Duration| duration.as_millis() as u64;
     Config {
         cluster_name: format!("group {}", group.0),
@@ -376,5 +394,4 @@ fn raft_config(group: MetaGroupId, timing: RaftTiming, may_stand: bool) -> Resul
         ..Config::default()
     }
     .validate()
-    .map_err(|error| error.to_string())
 }

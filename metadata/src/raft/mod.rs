@@ -16,9 +16,9 @@ mod tables;
 mod timing;
 
 pub(crate) use catching_up::{CatchingUp, RESUMED_WITHIN};
-pub(crate) use group::{Group, GroupConfig};
+pub(crate) use group::{Group, GroupConfig, GroupError};
 pub(crate) use machine::Machine;
-pub(crate) use network::{GroupHeartbeat, Links, SnapshotBegin, send_heartbeats};
+pub(crate) use network::{GroupHeartbeat, InvalidAddress, Links, SnapshotBegin, send_heartbeats};
 pub(crate) use reader::{AnswerCluster, Question};
 pub(crate) use reply::{CommandReply, Failure, Outcome, ReadReply, ReplyTo, put_done};
 pub use tables::index_groups;

@@ -75,16 +75,16 @@ impl Links {
         Self { identity, configured, known, transfers, pulses }
     }
 
-    /// The connection to a member; an error text when its address is none.
-    pub(crate) fn link(&self, id: u64, replica: &Replica) -> Result<Arc<Link>, String> {
+    /// The connection to a member.
+    pub(crate) fn link(&self, id: u64, replica: &Replica) -> Result<Arc<Link>, InvalidAddress> {
         Ok(Arc::clone(&self.peer(id, replica)?.link))
     }
 
-    fn peer(&self, id: u64, replica: &Replica) -> Result<Arc<Peer>, String> {
+    fn peer(&self, id: u64, replica: &Replica) -> Result<Arc<Peer>, InvalidAddress> {
         // Groups may name different addresses for a while. Where one is configured, one connection serves all of them.
         let address: HostPort = match self.configured.get(&id) {
             Some(address) => address.clone(),
-            None => replica.address.parse().map_err(|_| format!("{:?} is no address", replica.address))?,
+            None => replica.address.parse().map_err(|_| InvalidAddress(replica.address.clone()))?,
         };
         let incarnation = replica.incarnation;
         let mut known = self.known.lock();
@@ -159,7 +159,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 /// Talks to one peer about one group.
 pub(crate) struct Client {
     peer: u64,
-    connections: Result<Arc<Peer>, String>,
+    connections: Result<Arc<Peer>, InvalidAddress>,
     shared: Arc<Shared>,
     in_flight: Option<InFlight>,
     /// The last entry that the peer acknowledged.
@@ -173,12 +173,17 @@ pub(crate) struct SnapshotBegin {
     pub(crate) meta: SnapshotMeta,
 }
 
+/// A member's address is not `HOST:PORT`.
+#[derive(Debug, Clone, Error)]
+#[error("{0:?} is no address")]
+pub(crate) struct InvalidAddress(String);
+
 #[derive(Debug, Error)]
 enum CallError {
     #[error(transparent)]
     Link(#[from] LinkError),
-    #[error("{0}")]
-    Address(String),
+    #[error(transparent)]
+    Address(InvalidAddress),
     #[error("the peer refused: {0}")]
     Refused(String),
     #[error("the peer's answer is not readable")]
@@ -188,12 +193,12 @@ enum CallError {
 }
 
 impl Client {
-    fn new(peer: u64, connections: Result<Arc<Peer>, String>, shared: Arc<Shared>) -> Self {
+    fn new(peer: u64, connections: Result<Arc<Peer>, InvalidAddress>, shared: Arc<Shared>) -> Self {
         Self { peer, connections, shared, in_flight: None, acknowledged: None }
     }
 
     fn connections(&self) -> Result<&Arc<Peer>, CallError> {
-        self.connections.as_ref().map_err(|text| CallError::Address(text.clone()))
+        self.connections.as_ref().map_err(|error| CallError::Address(error.clone()))
     }
 
     fn link(&self) -> Result<&Link, CallError> {

@@ -136,11 +136,11 @@ async fn replicas_speak(
     replicas
 }
 
-/// The lowest level of a new cluster's replicas.
-pub(super) async fn lowest_of(core: &Core, plan: &BTreeMap<u64, Replica>) -> Result<Level, String> {
+/// The lowest level of a new cluster's replicas; `None` if one of them does not respond.
+pub(super) async fn lowest_of(core: &Core, plan: &BTreeMap<u64, Replica>) -> Option<Level> {
     let speak = replicas_speak(core, plan.iter()).await;
     let all: Option<Vec<Level>> = speak.into_values().collect();
-    all.and_then(|levels| levels.into_iter().min()).ok_or_else(|| "a replica does not answer".to_owned())
+    all.and_then(|levels| levels.into_iter().min())
 }
 
 /// Who keeps the cluster from the newest level, in words.

@@ -21,7 +21,7 @@ mod start;
 #[cfg(test)]
 pub(crate) mod testing;
 
-pub use service::joining::{HandOut, Joiner};
+pub use service::joining::{HandOut, HandOutError, Joiner};
 pub use start::StartError;
 
 use crate::raft::{Group, Links, RaftTiming, Tables};
@@ -176,6 +176,15 @@ pub(crate) struct Core {
     fatal: watch::Sender<Option<String>>,
 }
 
+/// Why a group did not get its first membership.
+#[derive(Debug, thiserror::Error)]
+enum InitialiseError {
+    #[error("there is no such group")]
+    NoSuchGroup,
+    #[error(transparent)]
+    Raft(Box<RaftError<u64, InitializeError<u64, Replica>>>),
+}
+
 impl Core {
     /// A group that runs here.
     fn group(&self, group: u16) -> Option<Arc<Group>> {
@@ -214,11 +223,11 @@ impl Core {
     }
 
     /// Begins a group that has no log yet; one that has stays as it is.
-    async fn initialise(&self, group: u16, plan: BTreeMap<u64, Replica>) -> Result<(), String> {
-        let Some(group) = self.group(group) else { return Err("there is no such group".to_owned()) };
+    async fn initialise(&self, group: u16, plan: BTreeMap<u64, Replica>) -> Result<(), InitialiseError> {
+        let Some(group) = self.group(group) else { return Err(InitialiseError::NoSuchGroup) };
         match group.raft.initialize(plan).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(InitialiseError::Raft(error.into())),
         }
     }
 

@@ -15,7 +15,7 @@ async fn who_proves_a_token_is_given_what_the_process_says() {
     let expected = given.clone();
     let hand_out: HandOut = Arc::new(move |joiner: &Joiner| match (joiner.token, &joiner.request[..]) {
         (7, b"node") if !joiner.config.users.is_empty() => Ok(given.clone()),
-        _ => Err("it was revoked".to_owned()),
+        _ => Err("it was revoked".into()),
     });
     let config = MetadataServerConfig { bootstrap: true, hand_out: Some(hand_out), ..cluster.config(1) };
     cluster.servers.insert(1, MetadataServer::start(config).await.unwrap());

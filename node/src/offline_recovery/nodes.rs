@@ -3,8 +3,8 @@
 //! What passes is waited for: a disk that is busy or still being opened, a connection that broke. A node that stays away is given up once, and its
 //! disks hold nothing from then on.
 
-use super::{Disks, Readable};
-use crate::peer::{ANSWER_DEADLINE, FetchError, Peer};
+use super::{Disks, Readable, TargetError};
+use crate::peer::{ANSWER_DEADLINE, FetchError, Peer, PeerError};
 use crate::store::{Held, Page, ShardKey};
 use futures::future::join_all;
 use std::collections::BTreeSet;
@@ -69,7 +69,7 @@ impl Disks {
                     targets.extend(new.map(|target| Box::new(target) as Box<dyn Readable>));
                     failed.extend(closed.into_iter().map(|why| (place.name.clone(), why)));
                 }
-                Err(why) => failed.push((place.name.clone(), why)),
+                Err(error) => failed.push((place.name.clone(), error.to_string())),
             }
         }
         Ok((Self { cluster, key, targets }, failed))
@@ -92,20 +92,31 @@ pub(super) fn domain_for(key: &ClusterKey, places: &[NodePlace]) -> Result<Domai
     Domain::open_without(config, &optional)
 }
 
+/// Why a node's targets cannot be listed.
+#[derive(Debug, thiserror::Error)]
+enum NodeError {
+    #[error("there is no way to it from here")]
+    NoRoute,
+    #[error(
+        "{endpoint}: {error}; a node offers its backups 10 s after it started without metadata, and only if it runs this version"
+    )]
+    Connect { endpoint: String, error: PeerError },
+    #[error(transparent)]
+    Fetch(#[from] FetchError),
+}
+
 /// The targets of a node, and why others cannot be read.
 async fn targets_of(
     domain: &Domain,
     cluster: ClusterId,
     place: &NodePlace,
-) -> Result<(Vec<RemoteTarget>, Vec<String>), String> {
-    let (hello, mut why) = (Hello::to_whoever_answers(cluster), "there is no way to it from here".to_owned());
+) -> Result<(Vec<RemoteTarget>, Vec<String>), NodeError> {
+    let (hello, mut why) = (Hello::to_whoever_answers(cluster), NodeError::NoRoute);
     for endpoint in place.endpoints.iter().filter(|endpoint| domain.carries(endpoint.provider())) {
         let peer = match Peer::connect(domain, endpoint, &hello).await {
             Ok(peer) => peer,
             Err(error) => {
-                why = format!(
-                    "{endpoint}: {error}; a node offers its backups 10 s after it started without metadata, and only if it runs this version"
-                );
+                why = NodeError::Connect { endpoint: endpoint.to_string(), error };
                 continue;
             }
         };
@@ -125,7 +136,7 @@ async fn targets_of(
                 _ => Err(FetchError::Wrong),
             }
         });
-        let looked = asked.await.map_err(|error| error.to_string())?.into_iter();
+        let looked = asked.await?.into_iter();
         let looked = looked.map(|TargetStatus { target, .. }| {
             let target = RemoteTarget { node: Arc::clone(&node), id: target };
             async move {
@@ -246,14 +257,14 @@ impl Readable for RemoteTarget {
     fn id(&self) -> (NodeId, TargetId) {
         (self.node.id, self.id)
     }
-    fn copies(&self, after: Option<ShardKey>, most: usize) -> Result<Page, String> {
+    fn copies(&self, after: Option<ShardKey>, most: usize) -> Result<Page, TargetError> {
         match self.node.runtime.block_on(self.page(after, most)) {
             // The log has said so.
             Err(FetchError::Lost) => Ok(Page::default()),
-            page => page.map_err(|error| error.to_string()),
+            page => page.map_err(TargetError::Remote),
         }
     }
-    fn read(&self, held: &Held) -> Result<Vec<u8>, String> {
-        self.node.runtime.block_on(self.payload(held)).map_err(|error| error.to_string())
+    fn read(&self, held: &Held) -> Result<Vec<u8>, TargetError> {
+        self.node.runtime.block_on(self.payload(held)).map_err(TargetError::Remote)
     }
 }

@@ -57,7 +57,7 @@ impl Peers {
         for endpoint in self.domain.ways_to(advertised, turn) {
             match Peer::connect(&self.domain, &endpoint, &hello).await {
                 Ok(peer) => return Some(peer),
-                Err(why) => tracing::info!(%node, %endpoint, why, "repair cannot connect"),
+                Err(why) => tracing::info!(%node, %endpoint, why = why.to_string(), "repair cannot connect"),
             }
         }
         None

@@ -56,7 +56,7 @@ pub(super) fn recover<D: Disk>(
     // A damaged index is left as it is until the headers of the segments have been read: it may be the disk.
     let segments = segments(disk, superblock, found.as_ref().ok(), progress)?;
     let index = found.or_else(|why| {
-        tracing::warn!(folder = %folder.display(), why, "{REBUILT}");
+        tracing::warn!(folder = %folder.display(), why = why.to_string(), "{REBUILT}");
         Index::open_anew(&folder, superblock.life)
     })?;
     let replay = |index| {

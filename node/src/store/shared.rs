@@ -9,7 +9,7 @@ use super::record::ShardKey;
 use super::space::Space;
 use super::superblock::{Held, SUPERBLOCK};
 use super::timing::Timing;
-use crate::disk::Disk;
+use crate::disk::{Disk, Identity};
 use std::fmt::Display;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -70,15 +70,22 @@ impl Health {
     }
 }
 
+/// The target's directory is no longer the one that was opened.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SuperblockError {
+    #[error("the superblock is now {now:?}, it was {was:?}")]
+    Replaced { now: Identity, was: Identity },
+    #[error("the superblock is gone: {0}")]
+    Missing(io::Error),
+}
+
 impl<D: Disk> Shared<D> {
     /// Whether the folder is still the one that was opened, by its superblock's inode and link count.
-    pub(super) fn check_folder(&self) -> Result<(), String> {
+    pub(super) fn check_folder(&self) -> Result<(), SuperblockError> {
         match self.disk.identity(SUPERBLOCK) {
             Ok(identity) if identity == self.held.identity && identity.links == 1 => Ok(()),
-            Ok(identity) => {
-                Err(format!("the superblock is now {identity:?}, it was {:?}", self.held.identity))
-            }
-            Err(error) => Err(format!("the superblock is gone: {error}")),
+            Ok(identity) => Err(SuperblockError::Replaced { now: identity, was: self.held.identity }),
+            Err(error) => Err(SuperblockError::Missing(error)),
         }
     }
 

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 use tenfour_types::{HostName, HostPort, Scaled};
 use tokio::net::{TcpStream, lookup_host};
@@ -21,7 +22,17 @@ const NAMES_MAX: usize = 4096;
 static NAMES: Mutex<BTreeMap<String, Known>> = Mutex::new(BTreeMap::new());
 
 /// What a lookup found, or why it failed.
-type Found = Result<Vec<IpAddr>, String>;
+type Found = Result<Vec<IpAddr>, LookupError>;
+
+#[derive(Debug, Clone, thiserror::Error)]
+enum LookupError {
+    #[error("{0}")]
+    Resolver(Arc<io::Error>),
+    #[error("it has no address")]
+    NoAddress,
+    #[error("the lookup was cut off")]
+    Cancelled,
+}
 
 /// A name that was looked up before.
 struct Known {
@@ -117,21 +128,21 @@ pub fn to_listen_at(name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
     }
 }
 
-fn unresolved(name: &HostName, why: &str) -> io::Error {
+fn unresolved(name: &HostName, why: &LookupError) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("the host name {:?} is not known: {why}", name.name()))
 }
 
 async fn answer(lookup: &mut watch::Receiver<Option<Found>>) -> Found {
     match lookup.wait_for(Option::is_some).await {
-        Ok(found) => found.clone().unwrap_or_else(|| Err("no answer".to_owned())),
-        Err(_) => Err("the lookup was cut off".to_owned()),
+        Ok(found) => found.clone().unwrap_or(Err(LookupError::Cancelled)),
+        Err(_) => Err(LookupError::Cancelled),
     }
 }
 
 async fn ask_system(name: String) -> Found {
-    let found = lookup_host((&*name, 0)).await.map_err(|error| error.to_string())?;
+    let found = lookup_host((&*name, 0)).await.map_err(|error| LookupError::Resolver(error.into()))?;
     let found: Vec<_> = found.map(|address| address.ip()).collect();
-    if found.is_empty() { Err("it has no address".to_owned()) } else { Ok(found) }
+    if found.is_empty() { Err(LookupError::NoAddress) } else { Ok(found) }
 }
 
 /// Joins the lookup that runs, or begins one; with it come the addresses that were found last.
@@ -222,7 +233,7 @@ mod tests {
         let name = host("host-that-moves:9101");
         let at = |last| IpAddr::from([10, 0, 0, last]);
         let asked = async |found: Found| resolve_by(&name, |_| async { found }).await;
-        let unknown = || Err("no such host".to_owned());
+        let unknown = || Err(LookupError::Resolver(io::Error::other("no such host").into()));
         let why = asked(unknown()).await.unwrap_err().to_string();
         assert_eq!(why, "the host name \"host-that-moves\" is not known: no such host");
         for last in [1, 2] {

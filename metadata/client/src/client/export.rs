@@ -151,7 +151,7 @@ impl Metadata {
                     Ok((pipe, Begun { export, applied, fence })) => {
                         return Ok(Some(Export { group, applied, since, fence, export, pipe }));
                     }
-                    Err(error) => why = error,
+                    Err(error) => why = error.to_string(),
                 }
             }
         }
@@ -167,10 +167,25 @@ async fn freeze(pipes: &Pipes, group: MetaGroupId) -> Result<Export, MetadataErr
             Ok((pipe, Begun { export, applied, fence })) => {
                 return Ok(Export { group, applied, since: None, fence, export, pipe });
             }
-            Err(error) => why = error,
+            Err(error) => why = error.to_string(),
         }
     }
     Err(MetadataError::Unavailable(why))
+}
+
+/// Why a replica did not freeze a group.
+#[derive(Debug, thiserror::Error)]
+enum FreezeError {
+    #[error(transparent)]
+    Link(#[from] LinkError),
+    #[error(transparent)]
+    Metadata(#[from] MetadataError),
+    #[error("{0} has no leader")]
+    NoLeader(MetaGroupId),
+    #[error("{0}")]
+    Rejected(String),
+    #[error("the replica is busy")]
+    Busy,
 }
 
 /// What a replica has frozen, or why it has not.
@@ -178,16 +193,16 @@ async fn begin(
     pipe: &Result<Arc<Pipe>, LinkError>,
     group: MetaGroupId,
     request: ExportRequest,
-) -> Result<(Arc<Pipe>, Begun), String> {
-    let pipe = pipe.clone().map_err(|error| error.to_string())?;
-    let answer = ask(&pipe, group, request).await.map_err(|error| error.to_string())?;
+) -> Result<(Arc<Pipe>, Begun), FreezeError> {
+    let pipe = pipe.clone()?;
+    let answer = ask(&pipe, group, request).await?;
     match answer.kind {
         Kind::Done => {
-            let begun = answer.decode().ok_or_else(|| unreadable().to_string())?;
+            let begun = answer.decode().ok_or_else(unreadable)?;
             Ok((pipe, begun))
         }
-        Kind::NotLeader => Err(format!("{group} has no leader")),
-        _ => Err(answer.decode().unwrap_or_else(|| "the replica is busy".to_owned())),
+        Kind::NotLeader => Err(FreezeError::NoLeader(group)),
+        _ => Err(answer.decode().map_or(FreezeError::Busy, FreezeError::Rejected)),
     }
 }
 

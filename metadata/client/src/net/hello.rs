@@ -30,6 +30,30 @@ pub enum Role {
     Replica { id: u64, incarnation: u128 },
 }
 
+/// Why a peer's hello is rejected.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum HelloError {
+    /// It cannot be decoded.
+    #[error("its hello is not readable")]
+    Malformed,
+    /// The protocol versions differ.
+    #[error("it speaks version {theirs} of the protocol, this process {ours}")]
+    Protocol {
+        /// The peer's version.
+        theirs: u16,
+        /// This process's version.
+        ours: u16,
+    },
+    /// The cluster IDs differ.
+    #[error("it belongs to cluster {theirs}, this process to {ours}")]
+    Cluster {
+        /// The peer's cluster.
+        theirs: ClusterId,
+        /// This process's cluster.
+        ours: ClusterId,
+    },
+}
+
 impl Hello {
     pub fn new(cluster: ClusterId, role: Role) -> Self {
         let (speaks, encryption) = (Level::of_process(), Offer::PlainText);
@@ -51,23 +75,17 @@ impl Hello {
     }
 
     /// The peer's hello, when it is of our cluster and speaks our protocol; else why not.
-    pub fn check(&self, theirs: &[u8]) -> Result<Self, String> {
+    pub fn check(&self, theirs: &[u8]) -> Result<Self, HelloError> {
         let (mut theirs, rest): (Self, _) =
-            postcard::take_from_bytes(theirs).map_err(|_| "its hello is not readable".to_owned())?;
+            postcard::take_from_bytes(theirs).map_err(|_| HelloError::Malformed)?;
         let (speaks, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
         let encryption = rest.first().copied().map_or(Offer::PlainText, Offer::from_code);
         (theirs.speaks, theirs.encryption) = (speaks, encryption);
         if theirs.protocol != self.protocol {
-            return Err(format!(
-                "it speaks version {} of the protocol, this process {}",
-                theirs.protocol, self.protocol
-            ));
+            return Err(HelloError::Protocol { theirs: theirs.protocol, ours: self.protocol });
         }
         if theirs.cluster != self.cluster {
-            return Err(format!(
-                "it belongs to cluster {}, this process to {}",
-                theirs.cluster, self.cluster
-            ));
+            return Err(HelloError::Cluster { theirs: theirs.cluster, ours: self.cluster });
         }
         Ok(theirs)
     }

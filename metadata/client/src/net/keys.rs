@@ -2,23 +2,34 @@
 
 use crate::net::{FrameReader, Hello, Outbox};
 use tenfour_rdma::handshake::Session;
-use tenfour_rdma::{Opener, Sealer};
+use tenfour_rdma::{HandshakeError, Opener, PlainTextRefused, Sealer};
 use tokio::net::TcpStream;
 
 /// What an encrypted connection is encrypted with; nothing of one in plain text.
 pub struct Keys(Option<(Sealer, Opener)>);
 
+/// Why the encryption of a connection cannot be set up.
+#[derive(Debug, thiserror::Error)]
+pub enum KeysError {
+    /// One end requires encryption, and the other does not offer it.
+    #[error(transparent)]
+    Mismatch(#[from] PlainTextRefused),
+    /// The key exchange failed.
+    #[error(transparent)]
+    Handshake(#[from] HandshakeError),
+}
+
 impl Keys {
     /// As both ends said, or why this one does not speak with such a peer.
-    pub fn agreed(session: Session, ours: &Hello, theirs: &Hello) -> Result<Self, String> {
-        let encrypts = ours.encryption.agrees(theirs.encryption).map_err(|refused| refused.to_string())?;
+    pub fn agreed(session: Session, ours: &Hello, theirs: &Hello) -> Result<Self, KeysError> {
+        let encrypts = ours.encryption.agrees(theirs.encryption)?;
         let keys = encrypts.then(|| session.encrypt()).transpose();
-        keys.map(Self).map_err(|error| error.to_string())
+        Ok(Self(keys?))
     }
 
     /// Of a connection that is encrypted whatever the process does otherwise.
-    pub fn always(session: Session) -> Result<Self, String> {
-        session.encrypt().map(|keys| Self(Some(keys))).map_err(|error| error.to_string())
+    pub fn always(session: Session) -> Result<Self, KeysError> {
+        Ok(Self(Some(session.encrypt()?)))
     }
 
     /// Both directions of the connection.
@@ -38,7 +49,7 @@ mod tests {
     use tenfour_types::WireEncryption::{self, Always, Auto, Never};
     use tokio::net::TcpListener;
 
-    type End = Result<(Outbox, FrameReader), String>;
+    type End = Result<(Outbox, FrameReader), KeysError>;
 
     /// Two ends of a connection that was made as links and listeners make it, and whether it is encrypted.
     async fn connected(initiator: WireEncryption, acceptor: WireEncryption) -> (End, End, bool) {
@@ -55,7 +66,7 @@ mod tests {
             handshake::accept_session(&mut far, &key, &said[1]),
         );
         let agreed = |session: Session, ours: &Hello| {
-            let theirs = ours.check(session.peer_hello())?;
+            let theirs = ours.check(session.peer_hello()).unwrap();
             Keys::agreed(session, ours, &theirs)
         };
         let (near_keys, far_keys) =
@@ -99,7 +110,7 @@ mod tests {
         for (initiator, acceptor) in [(Always, Never), (Never, Always)] {
             let (near, far, _) = connected(initiator, acceptor).await;
             for told in [near.err(), far.err()] {
-                assert!(told.is_some_and(|told| told.contains("speaks plain text only")));
+                assert!(told.is_some_and(|told| told.to_string().contains("speaks plain text only")));
             }
         }
     }

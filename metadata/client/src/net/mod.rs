@@ -14,8 +14,8 @@ mod requests;
 mod token;
 
 pub use frame::{Frame, FrameReader, Kind};
-pub use hello::{Hello, Role};
-pub use keys::Keys;
+pub use hello::{Hello, HelloError, Role};
+pub use keys::{Keys, KeysError};
 pub use link::{Expect, Identity, Link, LinkError, Pipe};
 pub use outbox::Outbox;
 pub use requests::{

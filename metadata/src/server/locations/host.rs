@@ -10,7 +10,7 @@
 use crate::raft::Group;
 use crate::server::Core;
 use crate::server::cluster::View;
-use crate::server::splits::Founder;
+use crate::server::splits::{Founder, FounderError};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::client::{Metadata, MetadataConfig, MetadataError};
@@ -38,9 +38,9 @@ async fn take(core: &Core, founder: &Founder) {
         let Some(view) = core.cluster.local().ok().filter(|_| !wanted.is_empty()) else { continue };
         for group in wanted.into_iter().filter(|group| view.overview.index_groups.contains(group)) {
             if let Err(why) = begin(core, founder, &view, group).await
-                && let Some(left_out) = told.admit(&why, Instant::now())
+                && let Some(left_out) = told.admit(&why.to_string(), Instant::now())
             {
-                tracing::warn!(%group, why, left_out, "a metadata group cannot begin here yet");
+                tracing::warn!(%group, why = why.to_string(), left_out, "a metadata group cannot begin here yet");
             }
         }
     }
@@ -82,7 +82,7 @@ async fn give(core: &Arc<Core>, founder: &Arc<Founder>) {
 }
 
 /// Begins a group that its leader speaks of. One that comes by a split begins with its copy instead.
-async fn begin(core: &Core, founder: &Founder, view: &View, group: MetaGroupId) -> Result<(), String> {
+async fn begin(core: &Core, founder: &Founder, view: &View, group: MetaGroupId) -> Result<(), FounderError> {
     if core.comes_by_split(view, group) {
         return Ok(());
     }

@@ -2,16 +2,18 @@
 //!
 //! What that is, and whether the token still counts, is for the process to say that runs this replica: it has the configuration and the keys.
 
+use super::error::ConnectionError;
 use crate::raft::{Failure, put_done};
 use crate::server::Core;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::Config;
-use tenfour_metadata_client::client::{ConfigScope, Metadata, MetadataConfig};
+use tenfour_metadata_client::client::{ConfigScope, Metadata, MetadataConfig, MetadataError};
 use tenfour_metadata_client::net::{Keys, Kind};
 use tenfour_rdma::handshake::Session;
 use tenfour_types::Scaled;
 use tokio::net::TcpStream;
+use tokio::task::JoinError;
 
 /// A machine asks, is answered and hangs up within this.
 const SERVED_WITHIN: Duration = Duration::from_secs(30);
@@ -27,7 +29,10 @@ pub struct Joiner {
 }
 
 /// Says what such a machine is given, or why it is given nothing. May block.
-pub type HandOut = Arc<dyn Fn(&Joiner) -> Result<Vec<u8>, String> + Send + Sync>;
+pub type HandOut = Arc<dyn Fn(&Joiner) -> Result<Vec<u8>, HandOutError> + Send + Sync>;
+
+/// The reason for a denial. Its message is sent to the machine.
+pub type HandOutError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Serves the one request of such a connection.
 pub(super) async fn serve(
@@ -35,17 +40,18 @@ pub(super) async fn serve(
     stream: TcpStream,
     session: Session,
     token: u64,
-) -> Result<(), String> {
+) -> Result<(), ConnectionError> {
     let (outbox, mut frames) = Keys::always(session)?.split(stream);
     let served = async {
-        let asked = frames.next().await.map_err(|error| error.to_string())?;
-        let asked = asked.filter(|frame| frame.kind == Kind::Join).ok_or("a token is only good to join")?;
+        let asked = frames.next().await?;
+        let asked = asked.filter(|frame| frame.kind == Kind::Join).ok_or(ConnectionError::NotAJoinRequest)?;
         match given(core, token, asked.body.to_vec()).await {
             Ok(given) => {
                 tracing::info!(token = format!("{token:016x}"), "a machine was given what it needs to join");
                 put_done(&outbox, asked.id, 0, &given, &Failure::too_large());
             }
-            Err(why) => {
+            Err(error) => {
+                let why = error.to_string();
                 tracing::warn!(token = format!("{token:016x}"), why, "a machine may not join");
                 outbox.put(|out| Failure::Refused(why).write(out, asked.id, 0));
             }
@@ -56,20 +62,32 @@ pub(super) async fn serve(
             () = outbox.run() => {}
             _ = frames.next() => {}
         }
-        Ok::<(), String>(())
+        Ok::<(), ConnectionError>(())
     };
-    let late = || Err("a machine with a token took too long".to_owned());
-    tokio::time::timeout(SERVED_WITHIN.scaled(), served).await.unwrap_or_else(|_| late())
+    tokio::time::timeout(SERVED_WITHIN.scaled(), served).await.map_err(|_| ConnectionError::JoinTimeout)?
 }
 
-async fn given(core: &Core, token: u64, request: Vec<u8>) -> Result<Vec<u8>, String> {
-    let hand_out = core.hand_out.clone().ok_or("this replica lets no machine join: ask another one")?;
+/// Why a machine is given nothing.
+#[derive(Debug, thiserror::Error)]
+enum GrantError {
+    #[error("this replica lets no machine join: ask another one")]
+    Disabled,
+    #[error(transparent)]
+    Metadata(#[from] MetadataError),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+    #[error("{0}")]
+    Denied(HandOutError),
+}
+
+async fn given(core: &Core, token: u64, request: Vec<u8>) -> Result<Vec<u8>, GrantError> {
+    let hand_out = core.hand_out.clone().ok_or(GrantError::Disabled)?;
     let (cluster, key) = (core.hello.cluster, core.introduction.key.clone());
     let metadata =
         Metadata::unconnected_with(&MetadataConfig::new(cluster, key, core.replicas()), ConfigScope::Full);
     // This replica may not have heard yet that the token was revoked.
-    let config = metadata.refresh_config().await.map_err(|error| error.to_string())?;
+    let config = metadata.refresh_config().await?;
     let joiner = Joiner { token, request, config };
     let given = tokio::task::spawn_blocking(move || hand_out(&joiner));
-    given.await.map_err(|error| error.to_string())?
+    given.await?.map_err(GrantError::Denied)
 }

@@ -14,7 +14,7 @@ use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::net::{Members, MembersAt, MembersRequest};
+use tenfour_metadata_client::net::{LinkError, Members, MembersAt, MembersRequest};
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -139,12 +139,10 @@ async fn carry_out(core: &Core, group: &Group, request: MembersRequest) -> Resul
                 _ => Ok(()),
             }
         }
-        MembersRequest::TakePlace { id } => {
-            match replacement_by(core, group, id).await.map_err(Failure::Refused)? {
-                Some(place) => take(core, group, id, place).await,
-                None => Ok(()),
-            }
-        }
+        MembersRequest::TakePlace { id } => match replacement_by(core, group, id).await? {
+            Some(place) => take(core, group, id, place).await,
+            None => Ok(()),
+        },
         MembersRequest::List | MembersRequest::ListAt => Ok(()),
     };
     changed.map_err(|error| match error {
@@ -159,15 +157,11 @@ async fn carry_out(core: &Core, group: &Group, request: MembersRequest) -> Resul
 
 /// The replica that answers at an address under this id, if the group may have it.
 async fn newcomer(core: &Core, group: &Group, id: u64, address: &HostPort) -> Result<Replica, Failure> {
-    let learner = greet(core, id, address).await.map_err(Failure::Refused)?;
+    let learner = greet(core, id, address).await?;
     if group.member(id).is_some_and(|known| known.incarnation != learner.incarnation) {
-        return Err(Failure::Refused(in_another_life(id)));
+        return Err(MemberError::IdInUse(id).into());
     }
     Ok(learner)
-}
-
-fn in_another_life(id: u64) -> String {
-    format!("id {id} is a member's, in another life of its store: take a new id")
 }
 
 /// openraft refuses a change while an earlier one is not committed: that of another operator, or one that a new leader has found in its log.
@@ -290,25 +284,47 @@ async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), Cha
     }
 }
 
+/// Why a replica cannot become a member.
+#[derive(Debug, thiserror::Error)]
+enum MemberError {
+    #[error(transparent)]
+    Link(#[from] LinkError),
+    #[error("id {0} is a member's, in another life of its store: take a new id")]
+    IdInUse(u64),
+    #[error("replica {id} is not in group 0, as replica {seen_by} knows it: if it was taken out, stop it")]
+    NotInClusterGroup { id: u64, seen_by: u64 },
+    #[error("replica {0} answers at no member's address: an operator has to add it")]
+    UnknownAddress(u64),
+    #[error("replica {0} has left the cluster: move its folder aside, and it joins again")]
+    Removed(u64),
+    #[error("replica {found} answers at {address}, not replica {id}")]
+    WrongReplica { id: u64, found: u64, address: HostPort },
+    #[error("it has {theirs} index groups, the cluster {ours}")]
+    TooManyGroups { theirs: u16, ours: usize },
+}
+
+impl From<MemberError> for Failure {
+    fn from(error: MemberError) -> Self {
+        Self::Refused(error.to_string())
+    }
+}
+
 /// The place that a replica under a new id takes: that of the member whose address it answers at. `None` when it has it already. Of several
 /// that lost their stores together and chose the same id, one gets it, in every group that which group 0 took in. The index groups let in nobody
 /// else, and that one also when the member that it was has left them: a replica that was taken out goes on to ask for as long as it runs.
-async fn replacement_by(core: &Core, group: &Group, id: u64) -> Result<Option<Replacement>, String> {
+async fn replacement_by(core: &Core, group: &Group, id: u64) -> Result<Option<Replacement>, MemberError> {
     let answers = answers_of(core, group, id).await;
     let follows = group.id != MetaGroupId(0);
     let known = core.member(id).map(|known| known.incarnation);
     if follows && known.is_none() {
-        let knows = core.id;
-        return Err(format!(
-            "replica {id} is not in group 0, as replica {knows} knows it: if it was taken out, stop it"
-        ));
+        return Err(MemberError::NotInClusterGroup { id, seen_by: core.id });
     }
     let is_known = |answer: &Greeted| known.is_none_or(|known| known == answer.incarnation);
     let elsewhere = || answers.iter().filter(|(member, ..)| *member != id);
     let Some((_, lost, newcomer)) = elsewhere().find(|(.., answer)| is_known(answer)) else {
         let itself = answers.iter().find(|(member, _, answer)| *member == id && is_known(answer));
         return if elsewhere().next().is_some() {
-            Err(in_another_life(id))
+            Err(MemberError::IdInUse(id))
         } else if (follows && has_locations(core))
             || voters_of(group).iter().any(|voters| voters.contains(&id))
         {
@@ -317,12 +333,12 @@ async fn replacement_by(core: &Core, group: &Group, id: u64) -> Result<Option<Re
         } else if let Some((_, replica, _)) = itself.filter(|_| follows) {
             Ok(Some(Replacement { replica: replica.clone(), lost: BTreeSet::new() }))
         } else {
-            Err(format!("replica {id} answers at no member's address: an operator has to add it"))
+            Err(MemberError::UnknownAddress(id))
         };
     };
     let was_member = newcomer.greeting.members.iter().any(|(member, _)| *member == id);
     if known.is_none() && was_member {
-        return Err(format!("replica {id} has left the cluster: move its folder aside, and it joins again"));
+        return Err(MemberError::Removed(id));
     }
     let replica = Replica { address: lost.address.clone(), incarnation: newcomer.incarnation };
     let its = elsewhere().filter(|(.., answer)| answer.incarnation == newcomer.incarnation);
@@ -344,16 +360,16 @@ async fn answers_of(core: &Core, group: &Group, id: u64) -> Vec<(u64, Replica, G
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-async fn greet(core: &Core, id: u64, address: &HostPort) -> Result<Replica, String> {
-    let answer = greeting::greet(&core.introduction, address).await.map_err(|error| error.to_string())?;
+async fn greet(core: &Core, id: u64, address: &HostPort) -> Result<Replica, MemberError> {
+    let answer = greeting::greet(&core.introduction, address).await?;
     if answer.id != id {
-        return Err(format!("replica {} answers at {address}, not replica {id}", answer.id));
+        return Err(MemberError::WrongReplica { id, found: answer.id, address: address.clone() });
     }
     // It begins those by itself that came by splits.
     let known = core.cluster.local().map_or(0, |view| view.overview.index_groups.len());
     let (theirs, ours) = (answer.greeting.index_groups, core.index_groups().count().max(known));
     if usize::from(theirs) > ours {
-        return Err(format!("it has {theirs} index groups, the cluster {ours}"));
+        return Err(MemberError::TooManyGroups { theirs, ours });
     }
     Ok(Replica { address: address.to_string(), incarnation: answer.incarnation })
 }
@@ -395,7 +411,7 @@ mod tests {
             let lost = Replica { address: peers[&3].to_string(), incarnation: 1 };
             after_earlier_changes(group, || group.raft.add_learner(2, lost.clone(), false)).await.unwrap();
             let why = replacement_by(core, group, 3).await.err().unwrap();
-            assert!(why.contains("not in group 0"), "{why}");
+            assert!(matches!(why, MemberError::NotInClusterGroup { id: 3, .. }), "{why}");
 
             let joins = MembersRequest::AddLearner { id: 3, address: peers[&3] };
             while carry_out(core, core.cluster_group(), joins.clone()).await.is_err() {

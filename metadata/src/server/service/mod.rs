@@ -3,6 +3,7 @@
 //! Commands and reads of the index groups go straight to their group, without a task of their own; their answers are put into
 //! the connection by whoever has them. Everything rarer runs in a task, so that nothing waits behind it.
 
+mod error;
 pub(super) mod export;
 pub(super) mod joining;
 mod members;
@@ -14,6 +15,7 @@ use crate::raft::{CommandReply, Failure, GroupHeartbeat, Question, ReadReply, Re
 use crate::server::cluster::LastHeartbeat;
 use crate::server::levels::Connected;
 use crate::server::{Core, greeting, locations};
+use error::ConnectionError;
 use parking_lot::Mutex;
 use request::Request;
 use std::sync::Arc;
@@ -66,7 +68,7 @@ pub(super) async fn listen(core: Arc<Core>, listener: TcpListener) {
                         && let Some(left_out) =
                             told.lock().admit(&format!("{}: {why}", from.ip()), Instant::now())
                     {
-                        tracing::info!(%from, why, left_out, "a connection ended");
+                        tracing::info!(%from, why = why.to_string(), left_out, "a connection ended");
                     }
                 });
             }
@@ -83,10 +85,10 @@ async fn serve(
     mut stream: TcpStream,
     peer: UnauthenticatedPeer,
     room: &Semaphore,
-) -> Result<(), String> {
-    prepare_stream(&stream).map_err(|error| error.to_string())?;
+) -> Result<(), ConnectionError> {
+    prepare_stream(&stream)?;
     let encryption = core.introduction.encryption;
-    let ours = core.hello.offering(Offer::over(&stream, encryption).map_err(|error| error.to_string())?);
+    let ours = core.hello.offering(Offer::over(&stream, encryption)?);
     let hello = ours.to_bytes();
     let key = &core.introduction.key;
     let key_of = |hello: &[u8]| match JoinToken::id_in(hello) {
@@ -95,10 +97,10 @@ async fn serve(
     };
     let proved = handshake::accept_session_by(&mut stream, key_of, &hello);
     let proved = peer.stays_for(tokio::time::timeout(HANDSHAKE_TIMEOUT.scaled(), proved)).await;
-    let session = proved.ok_or("no handshake yet, and too many came")?.map_err(|_| "no handshake in time")?;
+    let session = proved.ok_or(ConnectionError::Evicted)?.map_err(|_| ConnectionError::HandshakeTimeout)?;
     drop(peer);
-    let _place = room.try_acquire().map_err(|_| "too many connections")?;
-    let session = session.map_err(|error| error.to_string())?;
+    let _place = room.try_acquire().map_err(|_| ConnectionError::TooManyConnections)?;
+    let session = session?;
     if let Some(token) = JoinToken::id_in(session.peer_hello()) {
         return joining::serve(core, stream, session, token).await;
     }
@@ -142,13 +144,13 @@ struct Connection {
 }
 
 impl Connection {
-    async fn run(&mut self, mut frames: FrameReader) -> Result<(), String> {
+    async fn run(&mut self, mut frames: FrameReader) -> Result<(), ConnectionError> {
         loop {
             self.outbox.ready().await;
             match frames.next().await {
                 Ok(Some(frame)) => self.take(frame),
                 Ok(None) => return Ok(()),
-                Err(error) => return Err(error.to_string()),
+                Err(error) => return Err(error.into()),
             }
         }
     }

@@ -107,7 +107,7 @@ pub(in crate::server) async fn serve(asked: &Request) {
         Kind::Append => match asked.frame.decode::<AppendEntriesRequest<_>>() {
             Some(request) => match group.append(request).await {
                 Ok(response) => asked.done(&response),
-                Err(reason) => asked.refuse(reason),
+                Err(error) => asked.refuse(error.to_string()),
             },
             None => asked.refuse("the entries are not readable"),
         },
@@ -118,7 +118,7 @@ pub(in crate::server) async fn serve(asked: &Request) {
         Kind::Vote => match asked.frame.decode::<VoteRequest<u64>>() {
             Some(request) => match group.vote(request).await {
                 Ok(response) => asked.done(&response),
-                Err(reason) => asked.refuse(reason),
+                Err(error) => asked.refuse(error.to_string()),
             },
             None => asked.refuse("the vote request is not readable"),
         },
@@ -212,7 +212,7 @@ pub(in crate::server) async fn initialise(asked: &Request) {
     }
     match asked.core.initialise(asked.frame.group, plan).await {
         Ok(()) => asked.done(&()),
-        Err(why) => asked.refuse(why),
+        Err(error) => asked.refuse(error.to_string()),
     }
 }
 

@@ -1,21 +1,22 @@
 //! What every replica does in a split, whoever leads: it keeps a copy of the group, and begins the new one.
 
 use super::copy::{CopyError, GroupCopy, Progress};
-use super::founder::{Founder, remove};
+use super::founder::{Founder, FounderError, remove};
 use super::{FREE_BYTES_MIN, Needed};
 use crate::raft::tables_folder;
 use crate::server::Core;
 use crate::server::cluster::View;
 use crate::server::leader::fences;
+use crate::table::TableError;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::{Split, SplitPhase, Splits};
-use tenfour_metadata_client::api::{ClusterAnswer, ClusterCommand, ClusterQuery};
-use tenfour_metadata_client::client::{Metadata, MetadataConfig};
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterCommand, ClusterQuery, ClusterRefusal};
+use tenfour_metadata_client::client::{Metadata, MetadataConfig, MetadataError};
 use tenfour_types::{LogLimiter, MetaGroupId, Scaled};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::{JoinError, JoinSet, spawn_blocking};
 
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// After something failed it is tried again after this.
@@ -45,12 +46,30 @@ pub(in crate::server) async fn run(core: Arc<Core>, founder: Arc<Founder>) {
         tokio::time::sleep(LOOK_EVERY.scaled()).await;
         let done = follower.step().await;
         follower.note_needed();
-        let Err(why) = done else { continue };
+        let Err(error) = done else { continue };
+        let why = error.to_string();
         if let Some(left_out) = told.admit(&why, Instant::now()) {
             tracing::warn!(why, left_out, "the split of a metadata group goes on later");
         }
         tokio::time::sleep(TRY_AGAIN.scaled()).await;
     }
+}
+
+/// Why a step of a split failed. It is retried.
+#[derive(Debug, thiserror::Error)]
+enum SplitError {
+    #[error(transparent)]
+    Table(#[from] TableError),
+    #[error(transparent)]
+    Copy(#[from] CopyError),
+    #[error(transparent)]
+    Founder(#[from] FounderError),
+    #[error(transparent)]
+    Metadata(#[from] MetadataError),
+    #[error(transparent)]
+    Command(#[from] ClusterRefusal),
+    #[error(transparent)]
+    Task(#[from] JoinError),
 }
 
 struct Follower {
@@ -79,8 +98,8 @@ impl Drop for Stop {
 }
 
 impl Follower {
-    async fn step(&mut self) -> Result<(), String> {
-        let view = self.core.cluster.local().map_err(|error| error.to_string())?;
+    async fn step(&mut self) -> Result<(), SplitError> {
+        let view = self.core.cluster.local()?;
         view.overview.index_groups.iter().for_each(|group| self.drive(*group));
         let is_missing = |group: &&MetaGroupId| {
             self.core.comes_by_split(&view, **group) && self.core.group(group.0).is_none()
@@ -115,7 +134,7 @@ impl Follower {
     }
 
     /// Begins a group that half of another one's keys belong to by now.
-    async fn found(&mut self, view: &View, child: MetaGroupId) -> Result<(), String> {
+    async fn found(&mut self, view: &View, child: MetaGroupId) -> Result<(), SplitError> {
         let core = Arc::clone(&self.core);
         let Some(_turn) = core.groups.turn_for(child.0).await else { return Ok(()) };
         // One of the founding that this replica was not told of is learned whole.
@@ -137,7 +156,7 @@ impl Follower {
                 tracing::warn!(%child, "this replica has no copy for a new metadata group: it learns that from the others");
                 self.founder.begin_empty(child).await?
             }
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(error.into()),
         };
         tracing::info!(%child, "a metadata group has begun here");
         self.core.groups.add(group);
@@ -145,7 +164,7 @@ impl Follower {
     }
 
     /// Goes on with the copy that is there, if there is one.
-    async fn take_up(&mut self, parent: MetaGroupId, child: MetaGroupId) -> Result<(), String> {
+    async fn take_up(&mut self, parent: MetaGroupId, child: MetaGroupId) -> Result<(), SplitError> {
         // The number of a split that was given up is the next one's, which may be of another group.
         if self.copy.as_ref().is_none_or(|copy| (copy.parent, copy.child) != (parent, child)) {
             let founder = Arc::clone(&self.founder);
@@ -173,7 +192,7 @@ impl Follower {
     }
 
     /// Copies the group that is to be split, and keeps the copy up with it.
-    async fn keep_copy(&mut self, split: &Split) -> Result<(), String> {
+    async fn keep_copy(&mut self, split: &Split) -> Result<(), SplitError> {
         let (parent, child, core) = (split.parent, split.child, Arc::clone(&self.core));
         // A replica that has yet to learn the group has nothing to copy.
         let Some(group) = core.group(parent.0).filter(|group| group.member(core.id).is_some()) else {
@@ -210,33 +229,33 @@ impl Follower {
             Ok(_) if self.copy.as_ref().is_some_and(GroupCopy::is_due) => self.checkpoint().await,
             Ok(_) => Ok(()),
             Err(CopyError::Gap) => self.remove(child).await,
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.into()),
         }
     }
 
     /// Makes the copy durable as it is.
-    async fn checkpoint(&mut self) -> Result<(), String> {
+    async fn checkpoint(&mut self) -> Result<(), SplitError> {
         let Some(mut copy) = self.copy.take() else { return Ok(()) };
         self.copy = Some(in_thread(move || copy.checkpoint().map(|()| copy)).await?);
         Ok(())
     }
 
     /// Removes what is left of a copy that nobody has open, unless its group runs here, or is about to.
-    async fn remove(&self, child: MetaGroupId) -> Result<(), String> {
+    async fn remove(&self, child: MetaGroupId) -> Result<(), SplitError> {
         let Some(_turn) = self.core.groups.turn_for(child.0).await else { return Ok(()) };
         let folder = tables_folder(&self.founder.folder, child.0);
         in_thread(move || Ok(remove(&folder)?)).await
     }
 
     /// Says whether this replica has its copy, and a durable one.
-    async fn tell(&self, child: MetaGroupId, has_copy: bool) -> Result<(), String> {
+    async fn tell(&self, child: MetaGroupId, has_copy: bool) -> Result<(), SplitError> {
         let command = ClusterCommand::GroupCopied { group: child, replica: self.core.id, has_copy };
-        let told = self.metadata.cluster_as(None, command).await.map_err(|error| error.to_string())?;
-        told.map(drop).map_err(|refusal| refusal.to_string())
+        let told = self.metadata.cluster_as(None, command).await?;
+        Ok(told.map(drop)?)
     }
 
     /// Removes what is left of copies with which no group begins here any more.
-    async fn clear(&mut self, view: &View) -> Result<(), String> {
+    async fn clear(&mut self, view: &View) -> Result<(), SplitError> {
         if self.is_clear || view.splits.current.is_some() {
             return Ok(());
         }
@@ -249,8 +268,7 @@ impl Follower {
         // That of a split which was given up while the copy was being made, or while this replica was away. What it knows of group 0 may be old, so it asks.
         let next = MetaGroupId(view.overview.index_groups.len() as u16 + 1);
         if self.core.group(next.0).is_none() && tables_folder(&self.founder.folder, next.0).exists() {
-            let answer = self.metadata.cluster_query(ClusterQuery::Splits).await;
-            let answer = answer.map_err(|error| error.to_string())?;
+            let answer = self.metadata.cluster_query(ClusterQuery::Splits).await?;
             if !matches!(answer, ClusterAnswer::Splits(Splits { current: None, .. })) {
                 return Ok(());
             }
@@ -261,7 +279,7 @@ impl Follower {
     }
 
     /// Lets go of the copy for a split that was given up, or for a group that has gone to other replicas.
-    async fn drop_copy(&mut self, view: &View) -> Result<(), String> {
+    async fn drop_copy(&mut self, view: &View) -> Result<(), SplitError> {
         let is_unwanted = |copy: &mut GroupCopy| {
             let is_there = view.overview.index_groups.contains(&copy.child);
             !is_there || !self.core.comes_by_split(view, copy.child)
@@ -291,6 +309,6 @@ async fn is_given_up(core: &Core, groups: (MetaGroupId, MetaGroupId)) {
 
 async fn in_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, CopyError> + Send + 'static,
-) -> Result<T, String> {
-    spawn_blocking(work).await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+) -> Result<T, SplitError> {
+    Ok(spawn_blocking(work).await??)
 }

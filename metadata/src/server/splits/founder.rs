@@ -1,13 +1,34 @@
 //! Starts Raft groups, at the start of the replica and later.
 
-use crate::raft::{AnswerCluster, Group, GroupConfig, Links, Machine, RaftTiming, Tables, tables_folder};
+use crate::raft::{
+    AnswerCluster, Group, GroupConfig, GroupError, Links, Machine, RaftTiming, Tables, tables_folder,
+};
 use crate::raft_types::Vote;
 use crate::store::{Database, Left, LogStore, StoreError, Writer};
 use crate::table::TableError;
+use openraft::StorageError;
 use openraft::storage::RaftLogStorage;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tenfour_types::MetaGroupId;
+use tokio::task::JoinError;
+
+/// Why a group cannot be started or removed on this replica.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::server) enum FounderError {
+    #[error(transparent)]
+    Group(#[from] GroupError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Table(#[from] TableError),
+    #[error(transparent)]
+    Log(#[from] Box<StorageError<u64>>),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+    #[error("nothing was ever applied to its tables")]
+    NothingApplied,
+}
 
 /// What all groups of a replica are started with.
 pub(in crate::server) struct Founder {
@@ -29,7 +50,7 @@ impl Founder {
         group: MetaGroupId,
         log: LogStore,
         machine: Machine,
-    ) -> Result<Group, String> {
+    ) -> Result<Group, FounderError> {
         let config = GroupConfig {
             group,
             replica: self.replica,
@@ -41,30 +62,30 @@ impl Founder {
             machine,
             answer_cluster: Arc::clone(&self.answer_cluster),
         };
-        Group::start(config).await
+        Ok(Group::start(config).await?)
     }
 
     /// Begins a group whose tables are whole: its log goes on behind them, in the term that wrote their last entry. Every replica that has them does the same. It has
     /// begun when its vote is on the disk; cut off before that, it is done again.
-    pub(super) async fn found(&self, group: MetaGroupId, tables: Tables) -> Result<Group, String> {
+    pub(super) async fn found(&self, group: MetaGroupId, tables: Tables) -> Result<Group, FounderError> {
         let (machine, applied) = self.open(group, move |_| Ok(tables)).await?;
-        let applied = applied.ok_or("nothing was ever applied to its tables")?;
-        let mut log = self.new_log(group).map_err(|error| error.to_string())?;
-        log.purge(applied).await.map_err(|error| error.to_string())?;
+        let applied = applied.ok_or(FounderError::NothingApplied)?;
+        let mut log = self.new_log(group)?;
+        log.purge(applied).await.map_err(Box::new)?;
         let vote = Vote::new(applied.leader_id.term, applied.leader_id.node_id);
-        log.save_vote(&vote).await.map_err(|error| error.to_string())?;
+        log.save_vote(&vote).await.map_err(Box::new)?;
         self.start(group, log, machine).await
     }
 
     /// Begins a group that learns everything from the other replicas. Who has no members never stands for election.
-    pub(in crate::server) async fn begin_empty(&self, group: MetaGroupId) -> Result<Group, String> {
+    pub(in crate::server) async fn begin_empty(&self, group: MetaGroupId) -> Result<Group, FounderError> {
         let (database, folder) = (Arc::clone(&self.database), self.folder.clone());
         let empty = move |place: PathBuf| {
             remove(&place)?;
             Tables::open(group.0, &database, &folder)
         };
         let (machine, _) = self.open(group, empty).await?;
-        let log = self.new_log(group).map_err(|error| error.to_string())?;
+        let log = self.new_log(group)?;
         self.start(group, log, machine).await
     }
 
@@ -75,18 +96,18 @@ impl Founder {
     }
 
     /// Removes what the replica has of a group that does not run here any more, but for its vote; `since`: no member as of this index. Cut off, it is done again.
-    pub(in crate::server) async fn clear(&self, group: MetaGroupId, since: u64) -> Result<(), String> {
+    pub(in crate::server) async fn clear(&self, group: MetaGroupId, since: u64) -> Result<(), FounderError> {
         let (leaves, has_left) = (Left { since, is_clear: false }, Left { since, is_clear: true });
-        self.writer.leave(group.0, leaves).await.map_err(|error| error.to_string())?;
+        self.writer.leave(group.0, leaves).await?;
         let folder = tables_folder(&self.folder, group.0);
         let removed = tokio::task::spawn_blocking(move || remove(&folder)).await;
-        removed.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-        self.writer.leave(group.0, has_left).await.map_err(|error| error.to_string())
+        removed??;
+        Ok(self.writer.leave(group.0, has_left).await?)
     }
 
     /// As of which index the replica was no member of a group that it has left.
-    pub(in crate::server) fn left_at(&self, group: MetaGroupId) -> Result<u64, String> {
-        let kept = self.database.kept_of(group.0).map_err(|error| error.to_string())?;
+    pub(in crate::server) fn left_at(&self, group: MetaGroupId) -> Result<u64, FounderError> {
+        let kept = self.database.kept_of(group.0)?;
         Ok(kept.left.map_or(0, |left| left.since))
     }
 
@@ -94,14 +115,14 @@ impl Founder {
         &self,
         group: MetaGroupId,
         tables: impl FnOnce(PathBuf) -> Result<Tables, TableError> + Send + 'static,
-    ) -> Result<(Machine, Option<crate::raft_types::LogId>), String> {
+    ) -> Result<(Machine, Option<crate::raft_types::LogId>), FounderError> {
         let folder = self.folder.clone();
         let opened = tokio::task::spawn_blocking(move || {
             let machine = Machine::open(group, tables(tables_folder(&folder, group.0))?, &folder)?;
             let applied = machine.last_applied()?;
             Ok::<_, TableError>((machine, applied))
         });
-        opened.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+        Ok(opened.await??)
     }
 }
 

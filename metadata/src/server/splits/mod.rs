@@ -10,7 +10,7 @@ mod founder;
 mod lead;
 
 pub(super) use follow::run as follow;
-pub(super) use founder::Founder;
+pub(super) use founder::{Founder, FounderError};
 pub(super) use lead::run as lead;
 
 use crate::raft::Group;

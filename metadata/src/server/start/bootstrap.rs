@@ -4,17 +4,18 @@
 //! that does not answer might. And it is begun once (`founded`). The members' incarnations are part of the first entry of every group, so
 //! a replica whose store is lost later can never be taken for the member that it was. The first leaders are spread over the replicas.
 
+use crate::raft::InvalidAddress;
 use crate::raft_types::Replica;
 use crate::server::greeting::{ASK_AGAIN, GREET_TIMEOUT, greet};
 use crate::server::start::error::StartError;
 use crate::server::start::founded::{self, Settled};
 use crate::server::start::past::{Past, look_for_past};
-use crate::server::{Core, MetadataServerConfig, levels};
+use crate::server::{Core, InitialiseError, MetadataServerConfig, levels};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::api::ClusterCommand;
-use tenfour_metadata_client::client::{Metadata, MetadataConfig};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal};
+use tenfour_metadata_client::client::{Metadata, MetadataConfig, MetadataError};
 use tenfour_metadata_client::net::{Kind, LinkError};
 use tenfour_types::{CommandId, LeaseId, Level, Scaled};
 use tokio::task::JoinSet;
@@ -54,7 +55,7 @@ pub(in crate::server) async fn run(
     }
     let plan = gather(core, config).await?;
     founded::refuse_without_root(config)?;
-    core.initialise(0, plan).await.map_err(StartError::Raft)?;
+    core.initialise(0, plan).await.map_err(|error| StartError::Raft(error.to_string()))?;
     spawn_begin(core, config, tasks);
     Ok(())
 }
@@ -124,25 +125,47 @@ fn spawn_begin(core: &Arc<Core>, config: &MetadataServerConfig, tasks: &mut Join
     tasks.spawn(Arc::clone(&core).watched("bootstrap", async move {
         let plan = plan_of(&core).await;
         while let Err(why) = begin(&core, &plan, &command).await {
-            tracing::warn!(why, "the new cluster is not complete yet");
+            tracing::warn!(why = why.to_string(), "the new cluster is not complete yet");
             tokio::time::sleep(ASK_AGAIN).await;
         }
     }));
 }
 
-async fn begin(core: &Core, plan: &BTreeMap<u64, Replica>, command: &ClusterCommand) -> Result<(), String> {
+/// Why an attempt to complete a new cluster failed. It is retried.
+#[derive(Debug, thiserror::Error)]
+enum BootstrapError {
+    #[error(transparent)]
+    Address(#[from] InvalidAddress),
+    #[error(transparent)]
+    Link(#[from] LinkError),
+    #[error(transparent)]
+    Initialise(#[from] InitialiseError),
+    #[error(transparent)]
+    Metadata(#[from] MetadataError),
+    #[error(transparent)]
+    Command(#[from] ClusterRefusal),
+    #[error("{}", .0.as_deref().unwrap_or("a peer refused"))]
+    PeerRejected(Option<String>),
+    #[error("a replica does not answer")]
+    ReplicaUnreachable,
+}
+
+async fn begin(
+    core: &Core,
+    plan: &BTreeMap<u64, Replica>,
+    command: &ClusterCommand,
+) -> Result<(), BootstrapError> {
     for group in core.index_groups() {
         let first = plan.iter().nth(usize::from(group.0) % plan.len().max(1));
         match first {
             Some((id, replica)) if *id != core.id => {
-                let pipe = core.links.link(*id, replica)?.pipe().await.map_err(|error| error.to_string())?;
+                let pipe = core.links.link(*id, replica)?.pipe().await?;
                 let fill = |out: &mut Vec<u8>| {
                     postcard::to_io(plan, out).map(drop).map_err(|_| std::io::ErrorKind::InvalidInput.into())
                 };
-                let answer = pipe.ask_within(GREET_TIMEOUT.scaled(), Kind::Initialise, group.0, fill).await;
-                let answer = answer.map_err(|error| error.to_string())?;
+                let answer = pipe.ask_within(GREET_TIMEOUT.scaled(), Kind::Initialise, group.0, fill).await?;
                 if answer.kind != Kind::Done {
-                    return Err(answer.decode().unwrap_or_else(|| "a peer refused".to_owned()));
+                    return Err(BootstrapError::PeerRejected(answer.decode()));
                 }
             }
             _ => core.initialise(group.0, plan.clone()).await?,
@@ -155,10 +178,10 @@ async fn begin(core: &Core, plan: &BTreeMap<u64, Replica>, command: &ClusterComm
         deadline: BEGIN_DEADLINE,
     });
     // Before the cluster is there, so that nobody finds it at an older level than it can have.
-    let level = levels::lowest_of(core, plan).await?;
+    let level = levels::lowest_of(core, plan).await.ok_or(BootstrapError::ReplicaUnreachable)?;
     if level > Level::FIRST {
         let raised = metadata.cluster_as(None, ClusterCommand::RaiseLevel { level }).await;
-        raised.map_err(|error| error.to_string())?.map_err(|refusal| refusal.to_string())?;
+        raised??;
     }
     // The same id from every attempt: it happens once.
     let id = CommandId { lease: LeaseId(0), sequence: 0 };
@@ -168,6 +191,6 @@ async fn begin(core: &Core, plan: &BTreeMap<u64, Replica>, command: &ClusterComm
             core.die(format!("the new cluster cannot be begun: {refusal}"));
             Ok(())
         }
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(error.into()),
     }
 }

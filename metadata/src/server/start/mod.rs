@@ -133,7 +133,9 @@ async fn start_as(
     });
     let mut started = Vec::new();
     for OpenGroup { group, log, machine, .. } in opened {
-        started.push(founder.start(group, log, machine).await.map_err(StartError::Raft)?);
+        started.push(
+            founder.start(group, log, machine).await.map_err(|error| StartError::Raft(error.to_string()))?,
+        );
     }
     let known = (1..=identity.index_groups).chain(left.iter().copied());
     let known: BTreeSet<u16> = known.chain(started.iter().map(|group| group.id.0)).collect();

@@ -91,16 +91,25 @@ pub(super) struct Index {
     damaged: Mutex<HashMap<ShardKey, bool>>,
 }
 
+/// Why an existing index cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RebuildReason {
+    #[error("it is another target's, or has lost rows")]
+    Mismatch,
+    #[error(transparent)]
+    Damaged(fjall::Error),
+}
+
 impl Index {
     /// Opens the index, which may be gone and is then empty; else why it has to be rebuilt: it is damaged, or not this target's. That is left
     /// to the caller, who may find out that it is the disk.
-    pub(super) fn open(folder: &Path, target_life: u64) -> Result<Result<Self, String>, fjall::Error> {
+    pub(super) fn open(folder: &Path, target_life: u64) -> Result<Result<Self, RebuildReason>, fjall::Error> {
         let opened = Self::open_once(folder, target_life).and_then(|index| Ok((index.is_ours()?, index)));
         match opened {
             Ok((true, index)) => Ok(Ok(index)),
-            Ok((false, _)) => Ok(Err("it is another target's, or has lost rows".to_owned())),
+            Ok((false, _)) => Ok(Err(RebuildReason::Mismatch)),
             Err(error) if lacks_descriptors(&error) => Err(error),
-            Err(error) => Ok(Err(error.to_string())),
+            Err(error) => Ok(Err(RebuildReason::Damaged(error))),
         }
     }
 

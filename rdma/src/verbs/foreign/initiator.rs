@@ -61,7 +61,7 @@ impl InitiatorPair {
         queue: &CompletionQueue,
         requests: u32,
     ) -> Result<Self, ForeignError> {
-        let library = Mlx5::of(context).map_err(ForeignError::NotSupported)?;
+        let library = Mlx5::of(context).map_err(|error| ForeignError::NotSupported(error.to_string()))?;
         let reads = context.attributes().map_err(ForeignError::Device)?.max_qp_init_rd_atom;
         let made = library.create(context, domain, queue, requests).map_err(|error| match error.kind() {
             // What devices and kernels say that know of no such queue pairs.

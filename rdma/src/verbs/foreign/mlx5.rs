@@ -84,28 +84,35 @@ pub(super) struct Made {
     pub(super) setters: NonNull<Setters>,
 }
 
+/// Why libmlx5 cannot be used for a device.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(super) enum Mlx5Error {
+    #[error("there is no {}", LIBRARY.to_string_lossy())]
+    NoLibrary,
+    #[error("{} is too old: it has no {}", LIBRARY.to_string_lossy(), .0)]
+    MissingSymbol(String),
+    #[error("{0} is no mlx5 device")]
+    OtherDevice(String),
+}
+
 impl Mlx5 {
     /// The library, if the device is one of its; else the reason, in one line.
-    pub(super) fn of(context: Context) -> Result<&'static Self, String> {
-        static FOUND: OnceLock<Result<Mlx5, String>> = OnceLock::new();
+    pub(super) fn of(context: Context) -> Result<&'static Self, Mlx5Error> {
+        static FOUND: OnceLock<Result<Mlx5, Mlx5Error>> = OnceLock::new();
         let found = FOUND.get_or_init(Self::load).as_ref().map_err(Clone::clone)?;
         // SAFETY: an open context, whose device is alive.
         let is_supported = unsafe { (found.is_supported)((*context.0.as_ptr()).device) };
-        if is_supported { Ok(found) } else { Err(format!("{} is no mlx5 device", context.name())) }
+        if is_supported { Ok(found) } else { Err(Mlx5Error::OtherDevice(context.name())) }
     }
 
-    fn load() -> Result<Self, String> {
+    fn load() -> Result<Self, Mlx5Error> {
         // SAFETY: a name that ends with a zero. The library stays loaded.
         let library = unsafe { libc::dlopen(LIBRARY.as_ptr(), libc::RTLD_NOW) };
-        let library =
-            NonNull::new(library).ok_or_else(|| format!("there is no {}", LIBRARY.to_string_lossy()))?;
+        let library = NonNull::new(library).ok_or(Mlx5Error::NoLibrary)?;
         let function = |name: &CStr| {
             // SAFETY: a loaded library, and a name that ends with a zero.
             let found = NonNull::new(unsafe { libc::dlsym(library.as_ptr(), name.as_ptr()) });
-            found.ok_or_else(|| {
-                let (library, name) = (LIBRARY.to_string_lossy(), name.to_string_lossy());
-                format!("{library} is too old: it has no {name}")
-            })
+            found.ok_or_else(|| Mlx5Error::MissingSymbol(name.to_string_lossy().into_owned()))
         };
         let is_supported = function(c"mlx5dv_is_supported")?;
         let create_pair = function(c"mlx5dv_create_qp")?;
