@@ -44,7 +44,7 @@ use tenfour_ops::transfer::{
 use tenfour_ops::transport::Transports;
 use tenfour_rdma::Buffer;
 use tenfour_types::limits::{PARTS_MAX, PUT_BYTES_MAX};
-use tenfour_types::{Body, CommandId, Extent, Manifest, MetaGroupId, ObjectKey, StripeRow};
+use tenfour_types::{Body, CommandId, Extent, Manifest, MetaGroupId, StripeRow};
 
 /// Stripes of one request that are written to the nodes at once.
 const WRITING_MAX: usize = 2;
