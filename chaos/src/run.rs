@@ -29,8 +29,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
-use tenfour_cli::connect::cluster_section_of;
 use tenfour_client::S3;
+use tenfour_daemon::connect::cluster_section_of;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
@@ -274,7 +274,7 @@ async fn play(
         let intruder = Intruder::new(number, address, journal.clone(), versions.clone(), seed)?;
         intruders.spawn_local(intruder.work(end));
     }
-    let metadata = tenfour_cli::connect::connect(&cluster_section_of(&cluster.folder)?).await?;
+    let metadata = tenfour_daemon::connect::connect(&cluster_section_of(&cluster.folder)?).await?;
     let elections = tokio::spawn(Elections::watch(metadata.clone(), METAS as usize, journal.clone(), end));
     let mut guests = JoinSet::new();
     guests.spawn(rights::play(metadata.clone(), cluster.http.clone(), journal.clone(), seed, end));

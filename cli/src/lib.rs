@@ -1,22 +1,8 @@
-//! The one binary's parts: configuration, wiring, supervision, operator commands. No protocol logic.
+//! The `tenfour` binary: its command line and the operators' commands.
+//!
+//! Start at [`program`], which parses the arguments and dispatches to [`commands`], to the servers in [`tenfour_daemon`], or to the benchmarks and
+//! host checks, which have their own crates.
 
-pub mod bench;
 pub mod commands;
-pub mod config;
-pub mod connect;
 pub mod demo;
-pub mod files;
-pub mod hosts;
-mod http_server;
-pub mod joining;
-pub mod local;
-pub mod log;
-pub mod metrics;
-mod mounts;
-pub mod process;
 pub mod program;
-pub mod report;
-pub mod table;
-mod tar;
-
-pub use tenfour_report::units;

@@ -2,17 +2,18 @@
 //!
 //! It is in the library so that the commands are compiled once, for the binary and for the tests.
 
-use crate::commands::check::CheckFailed;
-use crate::commands::{admin, config, doctor, exporter, join, status, support, top, up};
-use crate::config::{NoFile, NotHere};
-use crate::process::departed::Removed;
-use crate::process::{self, ProcessArguments};
-use crate::{bench, demo, log};
+use crate::commands::{admin, config, join, status, support, top, up};
+use crate::demo;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use std::process::ExitCode;
+use tenfour_daemon::config::{NoFile, NotHere};
+use tenfour_daemon::exit::CheckFailed;
+use tenfour_daemon::process::departed::Removed;
+use tenfour_daemon::process::{self, ProcessArguments};
+use tenfour_daemon::{exporter, log};
 
 /// The exit status of a process that its host does not run, or whose node was removed: service managers do not start it again.
 const NOT_HERE: u8 = 77;
@@ -34,7 +35,7 @@ enum Command {
     /// Show nodes, targets, placement groups at full width, epoch and leaders.
     Status(status::StatusArguments),
     /// Check this host, or the path to another one, before a cluster runs there over RDMA.
-    Doctor(doctor::DoctorArguments),
+    Doctor(tenfour_doctor::DoctorArguments),
     /// Serve metrics for Prometheus: the state of the cluster, and what its gateways have counted.
     Exporter(exporter::ExporterArguments),
     /// Show what the cluster does now, and what is slow: operations, requests, disks and metadata replicas.
@@ -45,7 +46,7 @@ enum Command {
     Demo(demo::DemoArguments),
     /// Measure.
     #[command(subcommand)]
-    Bench(bench::BenchCommand),
+    Bench(tenfour_bench::BenchCommand),
     /// Operate a cluster.
     #[command(subcommand)]
     Admin(admin::AdminCommand),
@@ -148,12 +149,12 @@ fn dispatch(command: Command) -> Result<()> {
     match command {
         Command::Up(arguments) => process::run(1, up::run(*arguments)),
         Command::Status(arguments) => process::run(1, status::run(arguments)),
-        Command::Doctor(arguments) => process::run(1, doctor::run(arguments)),
+        Command::Doctor(arguments) => process::run(1, tenfour_doctor::run(arguments)),
         Command::Exporter(arguments) => process::run(1, exporter::run(arguments)),
         Command::Top(arguments) => process::run(1, top::run(arguments)),
         Command::Support(arguments) => process::run(1, support::run(arguments)),
         Command::Demo(arguments) => process::run(cores, demo::run(arguments)),
-        Command::Bench(command) => process::run(command.workers(cores), bench::run(command)),
+        Command::Bench(command) => process::run(command.workers(cores), tenfour_bench::run(command)),
         Command::Admin(command) => process::run(1, admin::run(command)),
         Command::Config(command) => config::run(command),
         Command::Join(arguments) => process::run(1, join::run(arguments)),

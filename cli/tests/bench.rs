@@ -5,7 +5,7 @@ mod common;
 use common::{TestFolder, Up, free_ports, program};
 use std::path::Path;
 use std::process::{Command, Output};
-use tenfour_cli::config::Credentials;
+use tenfour_daemon::config::Credentials;
 
 fn bench(arguments: &[&str]) -> (String, Output) {
     let output = Command::new(program()).arg("bench").args(arguments).output().expect("bench");

@@ -10,13 +10,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
-use tenfour_cli::commands::admin::internal_gateway::with_internal_gateway;
-use tenfour_cli::commands::admin::verify::{Widths, widths};
-use tenfour_cli::config::{self, Credentials};
-use tenfour_cli::connect::cluster_section_of;
-use tenfour_cli::report::stripes::all_stripes;
 use tenfour_client::{ClientError, Pattern};
+use tenfour_daemon::config::{self, Credentials};
+use tenfour_daemon::connect::cluster_section_of;
+use tenfour_daemon::internal_gateway::with_internal_gateway;
+use tenfour_daemon::verify::{Widths, widths};
 use tenfour_rdma::Fabric;
+use tenfour_report::stripes::all_stripes;
 
 #[test]
 fn the_demo_in_small() {

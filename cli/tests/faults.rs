@@ -7,8 +7,8 @@ use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use tenfour_cli::config::{self, GatewayFile};
 use tenfour_client::{ClientError, Pattern, S3};
+use tenfour_daemon::config::{self, GatewayFile};
 use tenfour_gateway::points;
 
 /// Two stripes, so that a crash can fall between them.

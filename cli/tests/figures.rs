@@ -11,9 +11,9 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
-use tenfour_cli::config::{self, GatewayFile, TracingSection};
-use tenfour_cli::log::LogFormat;
 use tenfour_client::Pattern;
+use tenfour_daemon::config::{self, GatewayFile, TracingSection};
+use tenfour_daemon::log::LogFormat;
 
 /// However slow the machine is.
 const PATIENCE: Duration = Duration::from_secs(60);

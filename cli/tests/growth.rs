@@ -9,9 +9,8 @@ use std::net::SocketAddr;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tenfour_cli::config::Plan;
-use tenfour_cli::config::{self, MetaFile};
 use tenfour_client::{Pattern, S3};
+use tenfour_daemon::config::{self, MetaFile, Plan};
 
 const OBJECTS: u64 = 200;
 /// What moves, to what has to.

@@ -10,13 +10,13 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
-use tenfour_cli::config::{self, NodeFile, TargetSection};
-use tenfour_cli::connect::{cluster_section_of, connect};
-use tenfour_cli::process::READY_LINE;
-use tenfour_cli::units::ByteSize;
 use tenfour_client::Pattern;
+use tenfour_daemon::config::{self, NodeFile, TargetSection};
+use tenfour_daemon::connect::{cluster_section_of, connect};
+use tenfour_daemon::process::READY_LINE;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_placement::NodeState;
+use tenfour_report::units::ByteSize;
 use tenfour_types::level::VERIFY_AT_READER;
 use tenfour_types::{Level, NodeId};
 

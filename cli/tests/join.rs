@@ -9,9 +9,9 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
-use tenfour_cli::config::{read_cluster_section, read_table};
-use tenfour_cli::connect::connect;
 use tenfour_client::{Pattern, S3};
+use tenfour_daemon::config::{read_cluster_section, read_table};
+use tenfour_daemon::connect::connect;
 use tenfour_types::MetaGroupId;
 
 /// However slow the machine is.

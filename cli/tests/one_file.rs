@@ -7,8 +7,8 @@ use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
-use tenfour_cli::config::{self, Credentials};
 use tenfour_client::{Pattern, S3};
+use tenfour_daemon::config::{self, Credentials};
 
 /// However slow the machine is.
 const PATIENCE: Duration = Duration::from_secs(120);

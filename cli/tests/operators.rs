@@ -10,14 +10,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
-use tenfour_cli::config::{self, Credentials, GatewayFile};
-use tenfour_cli::connect::{cluster_section_of, connect};
-use tenfour_cli::units::Period;
 use tenfour_client::{Pattern, S3};
+use tenfour_daemon::config::{self, Credentials, GatewayFile};
+use tenfour_daemon::connect::{cluster_section_of, connect};
 use tenfour_gateway::ops::lifecycle::{DOCUMENT, Expiration, Lifecycle, Rule};
 use tenfour_gateway::ops::now_ms;
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_metadata_client::api::{ClusterAnswer, ClusterCommand, ClusterQuery};
+use tenfour_report::units::Period;
 use tenfour_types::LeaseId;
 
 /// However slow the machine is.

@@ -7,8 +7,8 @@ use futures::future::join_all;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
-use tenfour_cli::connect::{cluster_section_of, connect};
 use tenfour_client::{ClientError, Pattern, S3};
+use tenfour_daemon::connect::{cluster_section_of, connect};
 use tenfour_metadata_client::api::index::Usage;
 
 /// However slow the machine is.

@@ -9,8 +9,8 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use tenfour_cli::config::{self, MetaFile};
 use tenfour_client::{Pattern, S3};
+use tenfour_daemon::config::{self, MetaFile};
 
 const PATIENCE: Duration = Duration::from_secs(180);
 /// What a client does by itself: tries again, for so long.

@@ -2,7 +2,7 @@
 
 use tenfour_metadata_client::api::index::{Found, StripeSelector};
 use tenfour_metadata_client::api::{IndexAnswer, IndexQuery};
-use tenfour_metadata_client::{Metadata, MetadataConfig, MetadataError};
+use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{Level, MetaGroupId, StripeId, StripeRow};
 
 /// Rows of one page.
@@ -136,6 +136,7 @@ mod tests {
     use super::*;
     use std::time::{Duration, Instant};
     use tenfour_metadata::{MetadataServer, MetadataServerConfig};
+    use tenfour_metadata_client::MetadataConfig;
     use tenfour_metadata_client::api::cluster::ClusterDone;
     use tenfour_metadata_client::api::{ClusterCommand, Envelope, IndexCommand, Precondition, User};
     use tenfour_rdma::ClusterKey;

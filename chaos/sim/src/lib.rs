@@ -23,7 +23,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::time::Instant;
-use tenfour_cli::units::ByteSize;
+use tenfour_report::units::ByteSize;
 use tenfour_sim_kernel as kernel;
 use tenfour_types::TimeScale;
 use tenfour_types::bugs::{ARE_COMPILED_IN, Bug};

@@ -108,7 +108,7 @@ pub fn live(arguments: &Arguments) -> Result<bool> {
         patience: arguments.timeout_scale,
     };
     kernel::host::limit(PROCESSOR_TIME_MAX.0 + wishes.load * PROCESSOR_TIME_MAX.1);
-    tenfour_cli::log::begin("info")?;
+    tenfour_daemon::log::begin("info")?;
     kernel::begin(seed).map_err(anyhow::Error::msg)?;
     let played = play(seed, &wishes);
     let (now, steps, digest) = kernel::leave();

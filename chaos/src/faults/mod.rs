@@ -18,11 +18,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
-use tenfour_cli::connect::cluster_section_of;
-use tenfour_cli::report::stripes::all_stripes;
+use tenfour_daemon::connect::cluster_section_of;
 use tenfour_gateway::points::NAMES;
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::{ClusterMap, nodes_to_lose};
+use tenfour_report::stripes::all_stripes;
 use tenfour_types::{ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep, sleep_until};
 

@@ -11,9 +11,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
-use tenfour_cli::report::splitting;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::{Split, SplitPhase};
+use tenfour_report::splitting;
 use tenfour_types::MetaGroupId;
 use tokio::time::{Instant, sleep};
 

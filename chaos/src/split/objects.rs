@@ -5,8 +5,8 @@
 use crate::cluster::{Cluster, KEYS};
 use anyhow::{Context, Result, bail, ensure};
 use std::time::SystemTime;
-use tenfour_cli::connect::{cluster_section_of, connect};
 use tenfour_client::S3;
+use tenfour_daemon::connect::{cluster_section_of, connect};
 use tenfour_metadata::server::bench::INDEX_GROUP;
 use tenfour_metadata_client::api::{ClusterCommand, Envelope, IndexCommand, Precondition, Watermark};
 use tenfour_types::{

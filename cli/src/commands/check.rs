@@ -1,31 +1,19 @@
 //! `tenfour status --check N` and `--check-disks N`: the health model as one line and an exit status, for monitoring systems.
 
-use crate::connect::{ClusterArguments, connect};
-use crate::report::disks::disks_out;
-use crate::report::gateways::leases;
-use crate::report::model::{Budget, Health};
-use crate::report::repair;
-use crate::report::space::{SpaceUsage, object_bytes_left};
 use anyhow::{Result, anyhow, bail};
-use std::fmt;
 use std::time::Duration;
+use tenfour_daemon::connect::{ClusterArguments, connect};
+use tenfour_daemon::exit::CheckFailed;
 use tenfour_placement::{NodeState, Tolerance};
+use tenfour_report::disks::disks_out;
+use tenfour_report::gateways::leases;
+use tenfour_report::model::{Budget, Health};
+use tenfour_report::repair;
+use tenfour_report::space::{SpaceUsage, object_bytes_left};
 use tenfour_types::{NodeId, Scaled};
 
 /// There is an answer within this: who runs checks on other machines gives many of them up after 10 s.
 const DEADLINE: Duration = Duration::from_secs(9);
-
-/// The check failed, and has said why on standard output, where monitoring systems read.
-#[derive(Debug)]
-pub struct CheckFailed;
-
-impl fmt::Display for CheckFailed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the check failed")
-    }
-}
-
-impl std::error::Error for CheckFailed {}
 
 /// The further losses that the cluster has to survive.
 #[derive(Clone, Copy, Debug)]
@@ -140,12 +128,12 @@ fn damage(health: &Health) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::stripes::StripeRedundancy;
     use std::collections::BTreeSet;
     use std::sync::Arc;
     use tenfour_metadata_client::api::cluster::{ClusterStatus, RepairProgress};
     use tenfour_metadata_client::{GroupStatus, MetadataStatus, ReplicaStatus};
     use tenfour_placement::{ClusterMap, Node, Target, TargetState, plan};
+    use tenfour_report::stripes::StripeRedundancy;
     use tenfour_types::shard_service::TargetStatus;
     use tenfour_types::{LeaseId, MetaGroupId, TargetId};
 

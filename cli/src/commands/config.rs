@@ -1,18 +1,18 @@
 //! `tenfour config`: makes, checks and shows the file that all hosts of a cluster share.
 
-use crate::config::{self, Credentials, GatewayFile, MetaFile, NodeFile, ProcessFile, Shared};
-use crate::files::{OfPath, write_private_text};
-use crate::local::keys::{access_key, make_master_key, secret_key};
-use crate::log::say;
-use crate::report::sizing;
-use crate::table;
-use crate::units::ByteSize;
 use anyhow::{Context, Result, bail};
 use rand::RngExt;
 use serde::Serialize;
 use std::fs;
 use std::path::{Path, PathBuf};
+use tenfour_daemon::config::{self, Credentials, GatewayFile, MetaFile, NodeFile, ProcessFile, Shared};
+use tenfour_daemon::files::{OfPath, write_private_text};
+use tenfour_daemon::local::keys::{access_key, make_master_key, secret_key};
+use tenfour_daemon::log::say;
+use tenfour_daemon::table;
 use tenfour_placement::Tolerance;
+use tenfour_report::sizing;
+use tenfour_report::units::ByteSize;
 use toml::Table;
 
 /// Subcommands of `tenfour config`.

@@ -3,8 +3,6 @@
 pub mod admin;
 pub mod check;
 pub mod config;
-pub mod doctor;
-pub mod exporter;
 pub mod join;
 pub mod status;
 pub mod support;

@@ -3,27 +3,28 @@
 mod numbers;
 
 use crate::commands::check;
-use crate::connect::{ClusterArguments, connect};
-use crate::local::layout::counter_sockets;
-use crate::report::counters::{self, Counters};
-use crate::report::disks::disks_out;
-use crate::report::health::state_of;
-use crate::report::metadata_groups::{MetadataGroup, groups};
-use crate::report::model::Health;
-use crate::report::overview::{Look, Overview};
-use crate::report::space::SpaceUsage;
-use crate::report::verdict::Verdict;
-use crate::report::{backups, garbage, keys, level, locations, repair, scrub, space, splitting, stripes};
-use crate::table;
 use anyhow::Result;
 use numbers::UsedNumbers;
 use serde_json::{Value, json};
 use std::sync::Arc;
+use tenfour_daemon::connect::{ClusterArguments, connect};
+use tenfour_daemon::local::layout::counter_sockets;
+use tenfour_daemon::report::counters::{self, Counters};
+use tenfour_daemon::report::keys;
+use tenfour_daemon::table;
 use tenfour_gateway::keys::keyring::Keyring;
 use tenfour_gateway::ops::dates::iso_date;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::Config;
 use tenfour_placement::{Node, NodeState};
+use tenfour_report::disks::disks_out;
+use tenfour_report::health::state_of;
+use tenfour_report::metadata_groups::{MetadataGroup, groups};
+use tenfour_report::model::Health;
+use tenfour_report::overview::{Look, Overview};
+use tenfour_report::space::SpaceUsage;
+use tenfour_report::verdict::Verdict;
+use tenfour_report::{backups, garbage, level, locations, repair, scrub, space, splitting, stripes};
 use tenfour_types::{NodeId, TargetId};
 
 /// Options of `tenfour status`.

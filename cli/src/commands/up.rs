@@ -1,21 +1,21 @@
 //! `tenfour up`: a whole cluster on this machine, supervised until Ctrl-C.
 
-use crate::config::{self, EventsFile, EventsSection, defaults, read_services};
-use crate::hosts::parse_to_listen;
-use crate::local::cluster::LocalCluster;
-use crate::local::console::ConsoleWish;
-use crate::local::fabric::FabricArguments;
-use crate::local::keys::root_credentials;
-use crate::local::layout::ClusterOptions;
-use crate::log::say;
-use crate::process::gateway::lifecycle_day;
-use crate::process::{codec, console, shutdown_signal};
-use crate::units::{ByteSize, Period};
 use anyhow::Result;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use tenfour_daemon::config::{self, EventsFile, EventsSection, defaults, read_services};
+use tenfour_daemon::hosts::parse_to_listen;
+use tenfour_daemon::local::cluster::LocalCluster;
+use tenfour_daemon::local::console::ConsoleWish;
+use tenfour_daemon::local::fabric::FabricArguments;
+use tenfour_daemon::local::keys::root_credentials;
+use tenfour_daemon::local::layout::ClusterOptions;
+use tenfour_daemon::log::say;
+use tenfour_daemon::process::gateway::lifecycle_day;
+use tenfour_daemon::process::{codec, console, shutdown_signal};
 use tenfour_gateway::http::{self, TlsFiles};
+use tenfour_report::units::{ByteSize, Period};
 use tenfour_types::Level;
 
 /// Options of `tenfour up`.

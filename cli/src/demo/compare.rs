@@ -2,12 +2,12 @@
 //!
 //! It shares nothing with the process that wrote them but a list: key, and the file or the seed that the content came from.
 
-use crate::files::OfPath;
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 use std::io::Read;
 use std::path::PathBuf;
 use tenfour_client::{Pattern, S3};
+use tenfour_daemon::files::OfPath;
 use tenfour_types::TimeScale;
 
 /// Objects read at the same time.

@@ -3,10 +3,10 @@
 pub mod compare;
 mod story;
 
-use crate::local::fabric::FabricArguments;
-use crate::units::ByteSize;
 use anyhow::{Result, bail};
 use std::path::PathBuf;
+use tenfour_daemon::local::fabric::FabricArguments;
+use tenfour_report::units::ByteSize;
 
 /// Options of `tenfour demo`.
 #[derive(clap::Args, Clone, Debug)]
@@ -41,7 +41,7 @@ pub async fn run(arguments: DemoArguments) -> Result<()> {
     println!("tenfour demo   seed {seed}   {}", folder.path().display());
     let told = tokio::select! {
         told = story::tell(&arguments, seed, folder.path()) => Some(told),
-        asked = crate::process::shutdown_signal(false) => { asked?; None }
+        asked = tenfour_daemon::process::shutdown_signal(false) => { asked?; None }
     };
     let Some(failed) = told else {
         // The children end with this process; their folder goes with it.

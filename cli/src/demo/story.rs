@@ -2,16 +2,6 @@
 
 use super::compare::{Content, List, Stored};
 use super::{Amount, DemoArguments};
-use crate::commands::admin::internal_gateway::internal_gateway;
-use crate::commands::admin::verify::{Widths, widths};
-use crate::config::defaults;
-use crate::files::{OfPath, write_private_text};
-use crate::local::addresses::free_addresses;
-use crate::local::cluster::LocalCluster;
-use crate::local::console::ConsoleWish;
-use crate::local::layout::ClusterOptions;
-use crate::report::stripes::all_stripes;
-use crate::units::{ByteSize, Period};
 use anyhow::{Context, Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
 use rand::rngs::StdRng;
@@ -22,7 +12,17 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tenfour_client::{Body, Pattern, S3};
+use tenfour_daemon::config::defaults;
+use tenfour_daemon::files::{OfPath, write_private_text};
+use tenfour_daemon::internal_gateway::internal_gateway;
+use tenfour_daemon::local::addresses::free_addresses;
+use tenfour_daemon::local::cluster::LocalCluster;
+use tenfour_daemon::local::console::ConsoleWish;
+use tenfour_daemon::local::layout::ClusterOptions;
+use tenfour_daemon::verify::{Widths, widths};
 use tenfour_gateway::Gateway;
+use tenfour_report::stripes::all_stripes;
+use tenfour_report::units::{ByteSize, Period};
 use tenfour_types::{Scaled, StripeId, TimeScale};
 use tokio::process::Command;
 

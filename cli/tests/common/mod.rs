@@ -9,8 +9,8 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
-use tenfour_cli::config::{self, Credentials};
 use tenfour_client::{ClientError, S3};
+use tenfour_daemon::config::{self, Credentials};
 
 /// How long a cluster may take to start or to stop.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -6,9 +6,9 @@ use serde_json::json;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use tenfour_cli::config::{self, NodeFile};
-use tenfour_cli::connect::{cluster_section_of, connect};
 use tenfour_client::Pattern;
+use tenfour_daemon::config::{self, NodeFile};
+use tenfour_daemon::connect::{cluster_section_of, connect};
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_types::TargetId;
 

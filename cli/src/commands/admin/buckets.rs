@@ -1,10 +1,10 @@
 //! `tenfour admin bucket`: buckets without an S3 client. They begin and end as gateways have it.
 
-use super::internal_gateway::with_internal_gateway;
-use crate::connect::{ClusterArguments, connect};
-use crate::table;
 use anyhow::{Context, Result, anyhow, bail};
 use tenfour_access::acl_request::Asked;
+use tenfour_daemon::connect::{ClusterArguments, connect};
+use tenfour_daemon::internal_gateway::with_internal_gateway;
+use tenfour_daemon::table;
 use tenfour_gateway::ops::dates::iso_date;
 use tenfour_gateway::ops::refusal::Refusal;
 use tenfour_gateway::ops::requester::{Requester, directory, root};

@@ -1,10 +1,10 @@
 //! `tenfour admin check-policies`: lists the statements of stored policies that can never apply.
 
-use crate::commands::check::CheckFailed;
-use crate::connect::{ClusterArguments, connect};
 use anyhow::Result;
 use serde_json::{Value, json};
 use tenfour_access::policy::Finding;
+use tenfour_daemon::connect::{ClusterArguments, connect};
+use tenfour_daemon::exit::CheckFailed;
 use tenfour_gateway::ops::policy_check::findings;
 
 /// Options of `tenfour admin check-policies`.

@@ -1,7 +1,7 @@
 //! `tenfour admin collect`: garbage collection goes on after the metadata service was restored or set back.
 
-use crate::connect::{ClusterArguments, connect};
 use anyhow::{Result, bail};
+use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_metadata_client::api::cluster::{ClusterDone, Founding};
 use tenfour_metadata_client::api::{ClusterAnswer, ClusterCommand, ClusterQuery};
 

@@ -1,10 +1,10 @@
 //! `tenfour admin defaults`: what new buckets begin with.
 
-use crate::connect::{ClusterArguments, connect};
-use crate::table;
 use anyhow::{Result, bail};
 use tenfour_access::acl_request::Ownership;
 use tenfour_access::bucket_defaults::{BucketDefaults, DOCUMENT};
+use tenfour_daemon::connect::{ClusterArguments, connect};
+use tenfour_daemon::table;
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal};
 

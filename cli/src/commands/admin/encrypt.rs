@@ -1,17 +1,17 @@
 //! `tenfour admin encrypt`: encrypts the objects of a bucket that were stored in plain text.
 
-use super::internal_gateway::with_gateway;
 use super::kms::KmsArguments;
-use crate::units::ByteSize;
 use anyhow::{Context, Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::time::Duration;
+use tenfour_daemon::internal_gateway::with_gateway;
 use tenfour_gateway::encrypt::{Progress, Scope};
 use tenfour_gateway::ops::OpError;
 use tenfour_gateway::ops::requester::{Requester, root};
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_metadata_client::api::index::VersionEntry;
 use tenfour_rdma::Fabric;
+use tenfour_report::units::ByteSize;
 use tenfour_types::BucketName;
 
 /// Copies need so much for several stripes.

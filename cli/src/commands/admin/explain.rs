@@ -1,10 +1,10 @@
 //! `tenfour admin explain`: whether a user may do something, and which statement says so. It is decided where gateways decide it.
 
-use crate::commands::check::CheckFailed;
-use crate::connect::{ClusterArguments, connect};
 use anyhow::Result;
 use serde_json::json;
 use tenfour_access::Decision;
+use tenfour_daemon::connect::{ClusterArguments, connect};
+use tenfour_daemon::exit::CheckFailed;
 use tenfour_gateway::ops::explain::{Asked, check_key, explain};
 use tenfour_gateway::ops::requester::Verdict;
 

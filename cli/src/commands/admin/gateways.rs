@@ -5,13 +5,13 @@
 //! lease is refused, and it takes another one.
 
 use super::change;
-use crate::connect::{ClusterArguments, connect};
-use crate::report::cluster_status;
-use crate::report::gateways::{GatewayLease, leases};
-use crate::table;
-use crate::units::passed;
 use anyhow::{Result, bail};
+use tenfour_daemon::connect::{ClusterArguments, connect};
+use tenfour_daemon::table;
 use tenfour_metadata_client::api::ClusterCommand;
+use tenfour_report::cluster_status;
+use tenfour_report::gateways::{GatewayLease, leases};
+use tenfour_report::units::passed;
 
 /// Subcommands of `tenfour admin gateway`.
 #[derive(clap::Subcommand, Clone, Debug)]

@@ -1,17 +1,17 @@
 //! `tenfour admin kms usage`: what is encrypted by which key, and what by none, counted in listings of all versions.
 
-use crate::connect::{ClusterArguments, connect};
-use crate::table;
-use crate::units::ByteSize;
 use anyhow::{Context, Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tenfour_daemon::connect::{ClusterArguments, connect};
+use tenfour_daemon::table;
 use tenfour_gateway::keys::id_of;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::Bucket;
 use tenfour_metadata_client::api::index::{VersionEntry, VersionListEntry, VersionsRequest};
+use tenfour_report::units::ByteSize;
 use tenfour_types::level::VERSIONS;
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketName, EncryptionKind, VersionRef};

@@ -1,15 +1,14 @@
 //! `tenfour admin kms`: the cluster's own encryption keys, and the services that have others.
 
 use super::key_usage::{self, KeyUsageArguments};
-use crate::config::{ClusterSection, GatewayKeys, gateway_keys, services};
-use crate::connect::{ClusterArguments, connect};
-use crate::report::keys::buckets_of;
-use crate::table;
-use crate::units::{Period, age};
 use anyhow::{Context, Result, bail};
 use std::io::{Write, stdin, stdout};
 use std::path::PathBuf;
 use std::time::Duration;
+use tenfour_daemon::config::{ClusterSection, GatewayKeys, gateway_keys, services};
+use tenfour_daemon::connect::{ClusterArguments, connect};
+use tenfour_daemon::report::keys::buckets_of;
+use tenfour_daemon::table;
 use tenfour_gateway::keys::deletion::delete_after;
 use tenfour_gateway::keys::home::{Home as _, change};
 use tenfour_gateway::keys::keyring::{DEFAULT_KEY, Documents, KeyState, Keyring, NOT_YET, RingKey};
@@ -17,6 +16,7 @@ use tenfour_gateway::keys::master::MasterKey;
 use tenfour_gateway::keys::service::Services;
 use tenfour_gateway::keys::{KeyError, KeysConfig, now_s};
 use tenfour_metadata_client::Metadata;
+use tenfour_report::units::{Period, age};
 
 /// As long as Amazon's.
 const WAIT_DEFAULT: Period = Period(Duration::from_hours(30 * 24));
@@ -198,7 +198,7 @@ async fn list(of: &KmsArguments) -> Result<()> {
             (KeyState::PendingDeletion, Some(NOT_YET)) => "refused: delete it again".to_owned(),
             (KeyState::PendingDeletion, at) => {
                 let left = at.unwrap_or_default().saturating_sub(time_s);
-                format!("gone in {}", crate::units::passed(left))
+                format!("gone in {}", tenfour_report::units::passed(left))
             }
         };
         let rotated = key.versions.last().map_or(0, |version| version.created_s);
@@ -250,7 +250,7 @@ async fn status(of: &KmsArguments) -> Result<()> {
             }
         }
     }
-    if is_good { Ok(()) } else { Err(crate::commands::check::CheckFailed.into()) }
+    if is_good { Ok(()) } else { Err(tenfour_daemon::exit::CheckFailed.into()) }
 }
 
 async fn delete(id: &str, wait: Period, confirm: Option<String>, of: &KmsArguments) -> Result<()> {

@@ -3,17 +3,17 @@
 //! They are laid over the nodes that have registered, and a node that comes later has to be let in. A file for all hosts says which there will be, so
 //! these are waited for.
 
-use crate::config::{Shared, read_table};
-use crate::connect::{ClusterArguments, connect, connect_within};
-use crate::log::say;
-use crate::report::sizing;
 use anyhow::{Result, bail};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
+use tenfour_daemon::config::{Shared, read_table};
+use tenfour_daemon::connect::{ClusterArguments, connect, connect_within};
+use tenfour_daemon::log::say;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::ClusterRefusal;
 use tenfour_placement::{ClusterMap, group_count_to_ask_for};
+use tenfour_report::sizing;
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 

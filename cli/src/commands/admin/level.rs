@@ -1,8 +1,8 @@
 //! `tenfour admin level`: what the cluster may say and store while it is upgraded, and what it waits for.
 
-use crate::connect::{ClusterArguments, connect};
-use crate::report::level::in_words;
 use anyhow::Result;
+use tenfour_daemon::connect::{ClusterArguments, connect};
+use tenfour_report::level::in_words;
 
 /// Options of `tenfour admin level`.
 #[derive(clap::Args, Clone, Debug)]

@@ -7,7 +7,6 @@ mod defaults;
 mod encrypt;
 pub mod explain;
 mod gateways;
-pub mod internal_gateway;
 mod key_usage;
 mod kms;
 mod lay_groups;
@@ -22,7 +21,6 @@ pub mod scrub;
 mod split_group;
 mod token;
 mod users;
-pub mod verify;
 
 pub use buckets::BucketCommand;
 pub use gateways::GatewayCommand;
@@ -33,22 +31,23 @@ pub use replicas::ReplicaCommand;
 pub use token::TokenCommand;
 pub use users::UserCommand;
 
-use crate::config::ClusterSection;
-use crate::connect::{ClusterArguments, connect};
-use crate::units::ByteSize;
 use anyhow::{Context, Result, bail};
 use collect::CollectCommand;
 use defaults::DefaultsArguments;
 use encrypt::EncryptArguments;
 use explain::ExplainArguments;
-use internal_gateway::with_internal_gateway;
 use level::LevelArguments;
 use move_group::MoveArguments;
 use restore::RestoreArguments;
 use split_group::SplitArguments;
+use tenfour_daemon::config::ClusterSection;
+use tenfour_daemon::connect::{ClusterArguments, connect};
+use tenfour_daemon::internal_gateway::with_internal_gateway;
+use tenfour_daemon::verify;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_rdma::Fabric;
+use tenfour_report::units::ByteSize;
 
 /// Subcommands of `tenfour admin`.
 #[derive(clap::Subcommand, Clone, Debug)]

@@ -1,15 +1,15 @@
 //! `tenfour admin move-group`: which replicas have which group of the metadata, and moves between them, while clients go on.
 
 use super::change;
-use crate::connect::{ClusterArguments, connect};
-use crate::report::locations::{self, in_words};
-use crate::table;
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use tenfour_daemon::connect::{ClusterArguments, connect};
+use tenfour_daemon::table;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::Locations;
 use tenfour_metadata_client::{Metadata, MetadataStatus};
+use tenfour_report::locations::{self, in_words};
 use tenfour_types::{MetaGroupId, Scaled};
 
 const LOOK_EVERY: Duration = Duration::from_millis(300);

@@ -1,19 +1,19 @@
 //! `tenfour admin quota` and `tenfour admin usage`: what buckets and users hold, and how much they may.
 
-use crate::connect::{ClusterArguments, connect};
-use crate::report::usage::{self, Held};
-use crate::table;
-use crate::units::ByteSize;
 use anyhow::{Context, Result, bail, ensure};
 use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
+use tenfour_daemon::connect::{ClusterArguments, connect};
+use tenfour_daemon::table;
 use tenfour_gateway::ops::requester::directory;
 use tenfour_metadata_client::api::cluster::{BucketChange, IdentityChange, Quota};
 use tenfour_metadata_client::api::index::Usage;
 use tenfour_metadata_client::api::{Bucket, ClusterCommand, ClusterRefusal, Config};
 use tenfour_metadata_client::{Metadata, Room};
+use tenfour_report::units::ByteSize;
+use tenfour_report::usage::{self, Held};
 use tenfour_types::{BucketName, Scaled};
 use tokio::time::{Instant, sleep};
 

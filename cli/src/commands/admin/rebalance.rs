@@ -1,12 +1,12 @@
 //! `tenfour admin rebalance`: how fast shards move when the cluster grows or shrinks.
 
 use super::change;
-use crate::report::rebalancing::RemainingMoves;
-use crate::units::ByteSize;
 use anyhow::{Result, bail};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::Pace;
 use tenfour_metadata_client::api::{ClusterAnswer, ClusterCommand, ClusterQuery};
+use tenfour_report::rebalancing::RemainingMoves;
+use tenfour_report::units::ByteSize;
 
 /// Changes the pace, if that is wanted, and shows it.
 pub(super) async fn set_pace(

@@ -4,9 +4,9 @@
 //! not, and no more replicas may be lost than before or after. Each command may be repeated when it was cut off.
 
 use super::move_group;
-use crate::connect::{ClusterArguments, connect};
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeSet;
+use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_metadata_client::{Metadata, MetadataError, MetadataStatus};
 use tenfour_types::{HostPort, Level, MetaGroupId};
 

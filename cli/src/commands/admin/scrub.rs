@@ -2,17 +2,17 @@
 //!
 //! The wish is kept by group 0: a new leader tells the nodes of it as the old one did, and a node that is away reads its disks when it is back.
 
-use crate::config::ClusterSection;
-use crate::connect::connect;
-use crate::report::cluster_status;
-use crate::report::scrub::{bad, sum};
 use anyhow::{Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::time::Duration;
+use tenfour_daemon::config::ClusterSection;
+use tenfour_daemon::connect::connect;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterStatus, ScrubProgress};
 use tenfour_placement::NodeState;
+use tenfour_report::cluster_status;
+use tenfour_report::scrub::{bad, sum};
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 

@@ -1,15 +1,15 @@
 //! `tenfour admin split-group`: divides a group of the metadata in two, while clients go on.
 
 use super::change;
-use crate::connect::{ClusterArguments, connect};
-use crate::report::splitting::{self, in_words, objects};
-use crate::table;
 use anyhow::{Result, bail};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tenfour_daemon::connect::{ClusterArguments, connect};
+use tenfour_daemon::table;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::{ClusterDone, Splits};
+use tenfour_report::splitting::{self, in_words, objects};
 use tenfour_types::{MetaGroupId, Scaled};
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);

@@ -1,13 +1,13 @@
 //! `tenfour admin token`: who has a token can bring machines into the cluster by `tenfour join`, until it expires or is revoked.
 
-use crate::connect::{ClusterArguments, connect};
-use crate::joining::tokens::{self, ROLES, Token};
-use crate::joining::{Documents, change};
-use crate::table;
-use crate::units::{Period, age, now_ms, passed};
 use anyhow::{Context, Result, bail};
 use std::time::Duration;
+use tenfour_daemon::connect::{ClusterArguments, connect};
+use tenfour_daemon::joining::tokens::{self, ROLES, Token};
+use tenfour_daemon::joining::{Documents, change};
+use tenfour_daemon::table;
 use tenfour_metadata_client::JoinToken;
+use tenfour_report::units::{Period, age, now_ms, passed};
 
 const LASTS_DEFAULT: Period = Period(Duration::from_hours(1));
 /// Of an id, as it is shown.

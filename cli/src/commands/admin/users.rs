@@ -1,16 +1,16 @@
 //! `tenfour admin user`: who may sign requests, and with which keys.
 
 use super::change;
-use crate::config::{self, Credentials};
-use crate::connect::{ClusterArguments, connect};
-use crate::local::keys::{self, check_secret_key, root_credentials};
-use crate::table;
 use anyhow::{Context, Result, bail};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::pin::pin;
 use tenfour_access::directory::{Changes, printable};
+use tenfour_daemon::config::{self, Credentials};
+use tenfour_daemon::connect::{ClusterArguments, connect};
+use tenfour_daemon::local::keys::{self, check_secret_key, root_credentials};
+use tenfour_daemon::table;
 use tenfour_gateway::ops::dates::iso_date;
 use tenfour_gateway::ops::key_uses;
 use tenfour_gateway::ops::requester::directory;

@@ -1,14 +1,14 @@
 //! Writes what a machine needs to run its part of the cluster, where the packages' units look for it.
 
-use crate::config::{NodeFile, Shared, note_replicas, read_cluster_section};
-use crate::files::{OfPath, folder_of, give_as, replace_private_text};
-use crate::joining::HandedOut;
-use crate::mounts::{is_mount_point, require_mounted};
-use crate::process::room_for;
 use anyhow::{Context, Result, bail};
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use tenfour_daemon::config::{NodeFile, Shared, note_replicas, read_cluster_section};
+use tenfour_daemon::files::{OfPath, folder_of, give_as, replace_private_text};
+use tenfour_daemon::joining::HandedOut;
+use tenfour_daemon::mounts::{is_mount_point, require_mounted};
+use tenfour_daemon::process::room_for;
 use tenfour_types::HostPort;
 
 /// The text of `cluster.toml` for a machine that has its files in another folder than the replica's host.

@@ -6,20 +6,20 @@
 mod install;
 mod place;
 
-use crate::config::{ClusterSection, Host, MetaFile, NodeFile, Shared, expanded, own_name};
-use crate::joining::tokens::ROLES;
-use crate::joining::{ATTEMPTS, HandedOut, Request, host, put};
-use crate::mounts::require_mounted;
-use crate::units::ByteSize;
 use anyhow::{Context, Result, bail};
 use place::{Place, Taken, Wishes, place};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
+use tenfour_daemon::config::{ClusterSection, Host, MetaFile, NodeFile, Shared, expanded, own_name};
+use tenfour_daemon::joining::tokens::ROLES;
+use tenfour_daemon::joining::{ATTEMPTS, HandedOut, Request, host, put};
+use tenfour_daemon::mounts::require_mounted;
 use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery};
 use tenfour_metadata_client::{JoinToken, Metadata, MetadataConfig, ask_to_join};
 use tenfour_rdma::ClusterKey;
+use tenfour_report::units::ByteSize;
 use tenfour_types::{HostPort, is_host_name};
 
 /// Where metadata replicas listen, if nothing else is said.

@@ -1,11 +1,11 @@
 //! The place of a machine in the cluster's file: which host it is, with an id that none ever had, and in whose place it comes.
 
-use crate::config::{Host, Shared};
-use crate::joining::hosts;
-use crate::units::ByteSize;
 use anyhow::{Context, Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
+use tenfour_daemon::config::{Host, Shared};
+use tenfour_daemon::joining::hosts;
 use tenfour_metadata_client::api::Config;
+use tenfour_report::units::ByteSize;
 use tenfour_types::HostPort;
 use toml::{Table, Value};
 
@@ -208,9 +208,9 @@ fn section(id: u32, wishes: &Wishes, gone: Option<&Gone>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{MetaFile, NodeFile};
-    use crate::joining::host;
     use std::sync::Arc;
+    use tenfour_daemon::config::{MetaFile, NodeFile};
+    use tenfour_daemon::joining::host;
     use tenfour_metadata_client::api::cluster::Identities;
 
     const BASE: &str = "[cluster]\nid = '5f'\nkey_file = 'key'\n[meta]\nfolder = '/meta'\n\

@@ -1,10 +1,10 @@
 //! An archive as `tar -xzf` reads it (POSIX ustar, compressed by gzip), written as it is made.
 
-use crate::tar::{BLOCK_BYTES, header};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use std::fs::File;
 use std::io::{self, Write};
+use tenfour_daemon::tar::{BLOCK_BYTES, header};
 
 pub(super) struct Archive {
     out: GzEncoder<File>,

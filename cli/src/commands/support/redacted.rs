@@ -1,6 +1,6 @@
 //! Configuration without secrets. Files have none by design, since keys and tokens are in files of their own; but a URL may have one.
 
-use crate::units::ByteSize;
+use tenfour_report::units::ByteSize;
 use toml::{Table, Value};
 
 /// What stands in place of a secret.

@@ -6,15 +6,16 @@
 mod rates;
 mod shown;
 
-use crate::commands::exporter::gateway_sockets;
-use crate::connect::{ClusterArguments, connect};
-use crate::report::{cluster_status, counters};
-use crate::units::Period;
 use anyhow::{Result, bail};
 use rates::{Rates, Sample};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tenfour_daemon::connect::{ClusterArguments, connect};
+use tenfour_daemon::exporter::gateway_sockets;
+use tenfour_daemon::report::counters;
 use tenfour_metadata_client::Metadata;
+use tenfour_report::cluster_status;
+use tenfour_report::units::Period;
 use tokio::time::{Instant, sleep};
 
 /// Nodes tell of their disks twice a second.

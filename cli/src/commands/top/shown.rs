@@ -1,9 +1,9 @@
 //! The picture for a terminal. What clients have sent is shown as text, whatever it would do to a terminal.
 
 use super::rates::{DiskRate, OperationRate, Rates, ReplicaRate};
-use crate::table;
-use crate::units::ByteSize;
+use tenfour_daemon::table;
 use tenfour_gateway::counters::SlowRequest;
+use tenfour_report::units::ByteSize;
 
 /// So many disks are shown.
 const DISKS_MAX: usize = 10;

@@ -1,11 +1,11 @@
 //! How a node leaves the cluster once nothing needs it, and the plan of `tenfour up` with it.
 
 use super::{POLL, emptied};
-use crate::connect::ClusterArguments;
-use crate::local::layout::{node_folder, remove_node};
-use crate::report::orders::{self, OrderError, is_leaving, targets_of};
 use anyhow::Result;
+use tenfour_daemon::connect::ClusterArguments;
+use tenfour_daemon::local::layout::{node_folder, remove_node};
 use tenfour_metadata_client::Metadata;
+use tenfour_report::orders::{self, OrderError, is_leaving, targets_of};
 use tenfour_types::{NodeId, TargetId};
 use tokio::time::sleep;
 

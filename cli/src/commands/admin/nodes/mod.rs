@@ -1,18 +1,18 @@
 //! `tenfour admin node`: a cluster grows and shrinks.
 //!
-//! Each command gives one order ([`crate::report::orders`]) and says what follows from it; the cluster does the rest by itself, and `tenfour status`
+//! Each command gives one order ([`tenfour_report::orders`]) and says what follows from it; the cluster does the rest by itself, and `tenfour status`
 //! shows how far it is. What is done here beside that is to start and stop processes that `tenfour up` runs, and to wait.
 
 mod leave;
 
-use crate::connect::{ClusterArguments, READY_DEADLINE, connect};
-use crate::local::layout::add_nodes;
-use crate::report::orders::{self, is_leaving, known, listed, targets_of, to_move};
-use crate::report::rebalancing::{self, waiting};
 use anyhow::{Result, bail};
 use std::time::Duration;
+use tenfour_daemon::connect::{ClusterArguments, READY_DEADLINE, connect};
+use tenfour_daemon::local::layout::add_nodes;
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
+use tenfour_report::orders::{self, is_leaving, known, listed, targets_of, to_move};
+use tenfour_report::rebalancing::{self, waiting};
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 

@@ -1,12 +1,12 @@
 //! Which backup is restored: they are shown, and the newest one that can be is chosen, unless the cluster was founded twice.
 
-use crate::table;
-use crate::units::{ByteSize, Period, age};
 use anyhow::{Result, anyhow, bail};
 use std::time::SystemTime;
+use tenfour_daemon::table;
 use tenfour_gateway::ops::dates::{iso_date, read_iso_date};
 use tenfour_metadata_client::backup::{Backup, Chain, Chains};
 use tenfour_node::offline_recovery::Found;
+use tenfour_report::units::{ByteSize, Period, age};
 
 /// Which backups count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -1,8 +1,8 @@
 //! Replicas that answer while others are about to be founded in their place: then nothing may be lost at all.
 
-use crate::config::ClusterSection;
 use anyhow::{Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
+use tenfour_daemon::config::ClusterSection;
 use tenfour_metadata::restore::{Survivor, answering};
 use tenfour_metadata_client::{GroupStatus, MetadataConfig, MetadataStatus, ReplicaStatus};
 use tenfour_types::HostPort;

@@ -8,9 +8,6 @@ mod living;
 mod places;
 mod report;
 
-use crate::config::ClusterSection;
-use crate::local::stopped::StoppedCluster;
-use crate::units::{ByteSize, age};
 use anyhow::{Context, Result, anyhow, bail};
 use choice::{Wanted, choose, list, moment};
 use living::Origin;
@@ -19,6 +16,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
+use tenfour_daemon::config::ClusterSection;
+use tenfour_daemon::local::stopped::StoppedCluster;
 use tenfour_gateway::keys::master::MasterKeys;
 use tenfour_metadata::restore::{
     Comparison, ReplicaPlace, RestoreError, Restored, Source, State, Survivor, is_unfounded, is_vacant,
@@ -26,6 +25,7 @@ use tenfour_metadata::restore::{
 };
 use tenfour_metadata_client::backup::{HeldShard, Part};
 use tenfour_node::offline_recovery::{Disks, NodePlace};
+use tenfour_report::units::{ByteSize, age};
 use tenfour_types::HostPort;
 use tokio::runtime::Handle;
 

@@ -2,17 +2,17 @@
 
 use super::living::{self, Origin};
 use super::{Restoration, RestoreArguments, Shards};
-use crate::config::{self, ClusterSection, MetaFile, NodeFile, Shared, read_table};
-use crate::connect::cluster_section_of;
-use crate::local::keys::last_gateway_keys;
-use crate::local::lost_metadata::refuse_whole_majority;
-use crate::local::stopped::StoppedCluster;
-use crate::mounts::{require_declared_mounts, require_mounted};
 use anyhow::{Context, Result, bail};
 use rustix::process::geteuid;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use tenfour_daemon::config::{self, ClusterSection, MetaFile, NodeFile, Shared, read_table};
+use tenfour_daemon::connect::cluster_section_of;
+use tenfour_daemon::local::keys::last_gateway_keys;
+use tenfour_daemon::local::lost_metadata::refuse_whole_majority;
+use tenfour_daemon::local::stopped::StoppedCluster;
+use tenfour_daemon::mounts::{require_declared_mounts, require_mounted};
 use tenfour_metadata::restore::ReplicaPlace;
 use tenfour_node::offline_recovery::{NodePlace, discover};
 use tenfour_node::store::topology_of;

@@ -1,13 +1,13 @@
 //! What a restoration has found: in words, and in a file with a line for each stripe that state and disks do not agree on.
 
-use crate::report::keys;
-use crate::units::ByteSize;
 use anyhow::{Context, Result};
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
+use tenfour_daemon::report::keys;
 use tenfour_gateway::keys::master::MasterKeys;
 use tenfour_metadata::restore::{Comparison, Notable};
+use tenfour_report::units::ByteSize;
 
 /// The file.
 pub(super) struct Differences {

@@ -1,0 +1,165 @@
+//! `tenfour bench encryption`: the CPU that SSE-S3 adds to a PUT and a GET, beside what `openssl speed` needs for as many bytes.
+//!
+//! Two buckets differ in their default encryption alone. In each round they take turns with OpenSSL, so that what else the machine does hits all
+//! three alike; the figures are medians over the rounds, and differences and ratios are taken within a round.
+
+mod cipher;
+mod report;
+
+use super::gateway::{BenchedGateway, GatewayArguments};
+use super::load::{self, Measured, Objects, Operation};
+use super::processes::Processes;
+use super::transport::{Transport, Worker};
+use anyhow::{Context, Result, bail};
+use bytes::Bytes;
+use cipher::Rates;
+use indicatif::ProgressBar;
+use std::path::PathBuf;
+use std::time::Duration;
+use tenfour_client::S3;
+use tenfour_report::units::ByteSize;
+use tenfour_types::WireEncryption;
+
+/// How long a bucket is loaded at a time: CPU time is counted in ticks of 10 ms.
+const SLICE: Duration = Duration::from_secs(1);
+/// What a bucket holds in the end, at most.
+const KEPT: ByteSize = ByteSize::mib(1024);
+const SSE: &str = "x-amz-server-side-encryption";
+const BY_DEFAULT: &str = "<ServerSideEncryptionConfiguration><Rule><ApplyServerSideEncryptionByDefault>\
+    <SSEAlgorithm>AES256</SSEAlgorithm></ApplyServerSideEncryptionByDefault></Rule></ServerSideEncryptionConfiguration>";
+
+/// Options of `tenfour bench encryption`.
+#[derive(clap::Args, Clone, Debug)]
+pub struct EncryptionArguments {
+    #[command(flatten)]
+    gateway: GatewayArguments,
+    /// The objects' size. They are stored in --bucket, and in one of that name with `-sse` behind it, whose default encryption is set to SSE-S3.
+    #[arg(long, value_name = "SIZE", default_value = "64MiB")]
+    size: ByteSize,
+    /// Requests in flight.
+    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
+    concurrency: u16,
+    /// Rounds; in each, both buckets are loaded for a second with PUTs and for one with GETs, over each transport.
+    #[arg(long, value_name = "COUNT", default_value_t = 11, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    rounds: u32,
+    /// Also write the results here, as JSON.
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
+}
+
+/// The load of one bucket over one transport.
+struct Load {
+    objects: Objects,
+    workers: Vec<Worker>,
+}
+
+/// One operation over one transport: what it took in each round, in plain text and encrypted.
+struct Row {
+    operation: Operation,
+    over: String,
+    rounds: Vec<[Measured; 2]>,
+}
+
+/// Measures and prints.
+pub async fn run(arguments: EncryptionArguments) -> Result<()> {
+    let (least, most) = (ByteSize(1), ByteSize::mib(1024));
+    if !(least..=most).contains(&arguments.size) {
+        bail!("--size {}: from {least} to {most}", arguments.size);
+    }
+    let plain = BenchedGateway::find(&arguments.gateway)?;
+    if plain.processes.is_empty() {
+        bail!(
+            "whose CPU time? Give --data DIR for a cluster of this machine, or the gateway's process as --pids"
+        );
+    }
+    refuse_encrypted(&plain.bucket().await?).await?;
+    let encrypted = plain.with_bucket(format!("{}-sse", plain.bucket_name()));
+    encrypt_by_default(&encrypted.bucket().await?).await?;
+    let (mut rows, mut loads) = (Vec::new(), Vec::new());
+    let to_plain = transports(&plain, &arguments).await?;
+    for pair in to_plain.into_iter().zip(transports(&encrypted, &arguments).await?) {
+        let row = |operation| Row { operation, over: pair.0.name.clone(), rounds: Vec::new() };
+        rows.push([Operation::Put, Operation::Get].map(row));
+        loads.push([Load::warm(&pair.0, &arguments).await?, Load::warm(&pair.1, &arguments).await?]);
+    }
+    let (bar, mut rates) = (ProgressBar::new(arguments.rounds.into()), Vec::new());
+    for round in bar.wrap_iter(0..arguments.rounds) {
+        for (rows, loads) in rows.iter_mut().zip(&mut loads) {
+            for row in rows {
+                row.rounds.push(in_turns(loads, row.operation, round, &plain.processes).await?);
+            }
+        }
+        rates.push(tokio::task::spawn_blocking(Rates::measure).await??);
+    }
+    bar.finish_and_clear();
+    let report = report::Report::of(rows.as_flattened(), &rates, arguments.size);
+    report.print();
+    if let Some(path) = &arguments.json {
+        std::fs::write(path, serde_json::to_vec_pretty(&report)?)
+            .with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    Ok(())
+}
+
+async fn encrypt_by_default(bucket: &S3) -> Result<()> {
+    let default = Bytes::from_static(BY_DEFAULT.as_bytes());
+    let set = bucket.ask("PUT", None, &[("encryption", "")], &[], default).await;
+    set.map(drop).with_context(|| format!("bucket {} cannot be encrypted", bucket.bucket()))
+}
+
+async fn refuse_encrypted(plain: &S3) -> Result<()> {
+    let stored = plain.ask("PUT", Some("bench/encryption/probe"), &[], &[], Bytes::new()).await?;
+    if stored.header(SSE).is_some() {
+        bail!(
+            "bucket {} encrypts too, by its default or the gateway's `encrypt`: there is nothing to compare with",
+            plain.bucket()
+        );
+    }
+    Ok(())
+}
+
+/// HTTP, and those of RDMA that were named.
+async fn transports(gateway: &BenchedGateway, arguments: &EncryptionArguments) -> Result<Vec<Transport>> {
+    let mut transports = vec![Transport::http(gateway.bucket().await?)];
+    let memory = (arguments.concurrency.into(), arguments.size.as_usize());
+    for endpoint in gateway.rdma.iter().filter(|_| arguments.gateway.names_rdma()) {
+        let transport = Transport::native(gateway, endpoint, memory, WireEncryption::Auto).await;
+        transports.push(transport.with_context(|| format!("cannot connect to {endpoint}"))?);
+    }
+    Ok(transports)
+}
+
+/// Loads both; each is the first in every other round.
+async fn in_turns(
+    [plain, encrypted]: &mut [Load; 2],
+    operation: Operation,
+    round: u32,
+    processes: &Processes,
+) -> Result<[Measured; 2]> {
+    if round.is_multiple_of(2) {
+        return Ok([plain.run(operation, processes).await?, encrypted.run(operation, processes).await?]);
+    }
+    let first = encrypted.run(operation, processes).await?;
+    Ok([plain.run(operation, processes).await?, first])
+}
+
+impl Load {
+    /// With connections, memory and objects.
+    async fn warm(transport: &Transport, arguments: &EncryptionArguments) -> Result<Self> {
+        let objects = Objects::new(format!("bench/encryption/{}", arguments.size), arguments.size);
+        let objects = objects.within(KEPT);
+        let mut load = Self { objects, workers: transport.ways(arguments.concurrency.into()) };
+        load.run(Operation::Put, &Processes::default()).await?;
+        Ok(load)
+    }
+
+    async fn run(&mut self, operation: Operation, processes: &Processes) -> Result<Measured> {
+        let workers = std::mem::take(&mut self.workers);
+        let (measured, workers) = load::run(operation, &self.objects, workers, SLICE, processes).await?;
+        self.workers = workers;
+        match &measured.first_failure {
+            Some(failure) => bail!("{} requests failed, the first with: {failure}", measured.failures),
+            None => Ok(measured),
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! What `tenfour bench encryption` found, as a table and as JSON.
+
+use super::Row;
+use super::cipher::Rates;
+use crate::load::Measured;
+use crate::processes::GATEWAY;
+use serde::Serialize;
+use tenfour_daemon::table;
+use tenfour_report::units::ByteSize;
+
+/// Medians over the rounds. What needs OpenSSL is `None` without it.
+#[derive(Serialize)]
+pub(super) struct Report {
+    object_bytes: u64,
+    /// Of one core.
+    encrypt_gb_per_s: f64,
+    decrypt_gb_per_s: f64,
+    openssl_gb_per_s: Option<f64>,
+    rows: Vec<Line>,
+}
+
+/// Times are CPU of the gateway for one operation.
+#[derive(Serialize)]
+struct Line {
+    operation: &'static str,
+    over: String,
+    plain_mb_per_s: f64,
+    encrypted_mb_per_s: f64,
+    plain_ms: f64,
+    encrypted_ms: f64,
+    added_ms: f64,
+    /// Between these lies half of the rounds.
+    added_ms_quartiles: [f64; 2],
+    openssl_ms: Option<f64>,
+    added_by_openssl: Option<f64>,
+}
+
+impl Report {
+    /// `rates` has one entry for each round.
+    pub(super) fn of(rows: &[Row], rates: &[Rates], size: ByteSize) -> Self {
+        let openssl: Option<Vec<f64>> = rates.iter().map(|rates| rates.openssl).collect();
+        let openssl = openssl.as_deref();
+        Self {
+            object_bytes: size.0,
+            encrypt_gb_per_s: median(rates.iter().map(|rates| rates.encrypt / 1e9)),
+            decrypt_gb_per_s: median(rates.iter().map(|rates| rates.decrypt / 1e9)),
+            openssl_gb_per_s: openssl.map(|rates| median(rates.iter().map(|rate| rate / 1e9))),
+            rows: rows.iter().map(|row| Line::of(row, openssl, size.0 as f64)).collect(),
+        }
+    }
+
+    pub(super) fn print(&self) {
+        let header = [
+            "operation",
+            "over",
+            "plain: MB/s",
+            "CPU ms",
+            "SSE-S3: MB/s",
+            "CPU ms",
+            "added ms",
+            "quartiles",
+            "openssl ms",
+            "added / openssl",
+        ];
+        table::print(&header, &self.rows.iter().map(Line::cells).collect::<Vec<_>>());
+        let Self { encrypt_gb_per_s: encrypt, decrypt_gb_per_s: decrypt, .. } = self;
+        println!(
+            "\n  CPU: of the gateway, or of all --pids, for an object of {}.",
+            ByteSize(self.object_bytes)
+        );
+        println!("  One core encrypts packages at {encrypt:.2} GB/s, and decrypts them at {decrypt:.2}.");
+        match self.openssl_gb_per_s {
+            Some(openssl) => println!(
+                "  That is {:.0} % and {:.0} % of `openssl speed -evp aes-256-gcm`: {openssl:.2} GB/s.",
+                100.0 * encrypt / openssl,
+                100.0 * decrypt / openssl
+            ),
+            None => println!("  Install the program `openssl` to compare with it."),
+        }
+    }
+}
+
+impl Line {
+    fn of(row: &Row, openssl: Option<&[f64]>, bytes: f64) -> Self {
+        let of_each = |side: usize, figure: &dyn Fn(&Measured) -> f64| {
+            median(row.rounds.iter().map(|pair| figure(&pair[side])))
+        };
+        let rate = |measured: &Measured| measured.operations_per_second() * bytes / 1e6;
+        let added = || row.rounds.iter().map(|[plain, encrypted]| cpu_ms(encrypted) - cpu_ms(plain));
+        let openssl_ms = || Some(openssl?.iter().map(|rate| bytes / rate * 1e3));
+        Self {
+            operation: row.operation.name(),
+            over: row.over.clone(),
+            plain_mb_per_s: of_each(0, &rate),
+            encrypted_mb_per_s: of_each(1, &rate),
+            plain_ms: of_each(0, &cpu_ms),
+            encrypted_ms: of_each(1, &cpu_ms),
+            added_ms: median(added()),
+            added_ms_quartiles: [0.25, 0.75].map(|share| quantile(added(), share)),
+            openssl_ms: openssl_ms().map(median),
+            added_by_openssl: openssl_ms().map(|ms| median(added().zip(ms).map(|(added, ms)| added / ms))),
+        }
+    }
+
+    fn cells(&self) -> Vec<String> {
+        let digits = if self.plain_ms < 10.0 { 3 } else { 1 };
+        let ms = |ms: f64| format!("{ms:.digits$}");
+        vec![
+            self.operation.to_owned(),
+            self.over.clone(),
+            format!("{:.0}", self.plain_mb_per_s),
+            ms(self.plain_ms),
+            format!("{:.0}", self.encrypted_mb_per_s),
+            ms(self.encrypted_ms),
+            ms(self.added_ms),
+            self.added_ms_quartiles.map(ms).join(" to "),
+            self.openssl_ms.map_or("-".to_owned(), ms),
+            self.added_by_openssl.map_or("-".to_owned(), |ratio| format!("{ratio:.2}")),
+        ]
+    }
+}
+
+/// Nodes and metadata do the same for both, and would only add their noise.
+fn cpu_ms(measured: &Measured) -> f64 {
+    let seconds = measured.cpu.get(GATEWAY).copied().unwrap_or_else(|| measured.cpu_seconds());
+    seconds * 1e3 / measured.operations().max(1) as f64
+}
+
+fn median(values: impl Iterator<Item = f64>) -> f64 {
+    quantile(values, 0.5)
+}
+
+/// Between the two nearest values, where it is none of them.
+fn quantile(values: impl Iterator<Item = f64>, share: f64) -> f64 {
+    let mut values: Vec<f64> = values.collect();
+    values.sort_by(f64::total_cmp);
+    let place = values.len().saturating_sub(1) as f64 * share;
+    let [below, above] =
+        [place.floor(), place.ceil()].map(|at| values.get(at as usize).copied().unwrap_or(0.0));
+    below + (above - below) * place.fract()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::load::Operation;
+
+    /// Four operations in a second, for each of which the gateway took so long.
+    fn measured(gateway_ms: f64) -> Measured {
+        let mut measured = Measured::nothing().unwrap();
+        measured.seconds = 1.0;
+        measured.latency_ns.record_n(1, 4).unwrap();
+        measured.cpu = [(GATEWAY.to_owned(), gateway_ms / 250.0), ("node".to_owned(), 9.0)].into();
+        measured
+    }
+
+    #[test]
+    fn differences_and_ratios_are_taken_within_a_round() {
+        // The machine is twice as slow in the second round, and something disturbs the plain load of the third.
+        let rounds = [(125.0, 250.0), (250.0, 500.0), (500.0, 250.0)];
+        let rounds = rounds.map(|(plain, encrypted)| [measured(plain), measured(encrypted)]);
+        let row = Row { operation: Operation::Put, over: "http".into(), rounds: rounds.into() };
+        let line = Line::of(&row, Some(&[4e6, 2e6, 4e6]), 1e6);
+        assert_eq!((line.plain_ms, line.encrypted_ms, line.plain_mb_per_s), (250.0, 250.0, 4.0));
+        assert_eq!((line.added_ms, line.added_ms_quartiles), (125.0, [-62.5, 187.5]));
+        assert_eq!((line.openssl_ms, line.added_by_openssl), (Some(250.0), Some(0.5)));
+        assert_eq!(Line::of(&row, None, 1e6).cells()[8..], ["-", "-"]);
+    }
+}

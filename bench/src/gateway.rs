@@ -1,0 +1,190 @@
+//! Which gateway, or other S3 server, `tenfour bench rdma`, `train` and `encryption` load: that of a cluster on this machine, or where their options say.
+
+use super::processes::Processes;
+use anyhow::{Context, Result, bail};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use tenfour_client::S3;
+use tenfour_daemon::config::{self, Credentials, GatewayFile};
+use tenfour_daemon::connect::cluster_section_of;
+use tenfour_daemon::hosts::to_listen;
+use tenfour_daemon::local::layout::counter_sockets;
+use tenfour_daemon::report::counters::{self, Counters};
+use tenfour_rdma::{Endpoint, Fabric, Provider};
+
+/// Where to load, and as whom.
+#[derive(clap::Args, Clone, Debug)]
+pub struct GatewayArguments {
+    /// The folder of a cluster that `tenfour up` runs on this machine: it says where to load, as whom, and which processes to measure.
+    /// Else give --endpoint, --access-key and --secret-key, and --at for S3 over RDMA.
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["at", "endpoint", "pids"])]
+    data: Option<PathBuf>,
+    /// Where a gateway serves S3 over RDMA: shm:PATH, tcp:ADDRESS:PORT, verbs:ADDRESS:PORT.
+    #[arg(long, value_name = "ENDPOINTS", value_delimiter = ',')]
+    at: Vec<Endpoint>,
+    /// Only these transports, beside HTTP: shm, tcp, verbs.
+    #[arg(long, value_name = "FABRICS", value_delimiter = ',')]
+    pub(super) fabric: Vec<Provider>,
+    /// Where the same gateway serves S3 over HTTP, such as http://10.0.0.4:9000.
+    #[arg(long, value_name = "URL")]
+    endpoint: Option<String>,
+    /// For an https:// endpoint: the certificates to trust, in PEM, instead of those of the system.
+    #[arg(long, value_name = "FILE", env = "AWS_CA_BUNDLE")]
+    ca_bundle: Option<PathBuf>,
+    /// The region to sign for.
+    #[arg(long, value_name = "REGION", default_value = "us-east-1")]
+    region: String,
+    /// A bucket for the load; created when it is not there.
+    #[arg(long, value_name = "NAME", default_value = "tenfour-bench")]
+    bucket: String,
+    /// The access key [with --data: the root user's].
+    #[arg(long, value_name = "KEY", env = "AWS_ACCESS_KEY_ID", hide_env_values = true)]
+    access_key: Option<String>,
+    /// The secret key. Better given by the variable: `ps` shows options to everybody.
+    #[arg(long, value_name = "SECRET", env = "AWS_SECRET_ACCESS_KEY", hide_env_values = true)]
+    secret_key: Option<String>,
+    /// Server processes on this machine whose CPU time is measured, all of them together: only --data tells gateways from nodes.
+    #[arg(long, value_name = "PIDS", value_delimiter = ',')]
+    pids: Vec<u32>,
+}
+
+impl GatewayArguments {
+    /// Whether a transport of RDMA was asked for, and not only found.
+    pub(super) fn names_rdma(&self) -> bool {
+        !self.fabric.is_empty() || !self.at.is_empty()
+    }
+}
+
+/// A gateway, and who loads it.
+#[derive(Clone)]
+pub(super) struct BenchedGateway {
+    pub(super) http: String,
+    /// Where it serves S3 over RDMA, if it does.
+    pub(super) rdma: Vec<Endpoint>,
+    pub(super) region: String,
+    pub(super) keys: Credentials,
+    pub(super) processes: Processes,
+    /// Of a cluster on this machine.
+    folder: Option<PathBuf>,
+    ca_bundle: Option<PathBuf>,
+    bucket: String,
+}
+
+impl BenchedGateway {
+    pub(super) fn find(arguments: &GatewayArguments) -> Result<Self> {
+        let mut gateway = match &arguments.data {
+            Some(folder) => Self::of_cluster(folder, arguments)?,
+            None => Self::as_named(arguments)?,
+        };
+        if !arguments.fabric.is_empty() {
+            for provider in &arguments.fabric {
+                provider.available().with_context(|| format!("--fabric {provider}"))?;
+                if !gateway.rdma.iter().any(|endpoint| endpoint.provider() == *provider) {
+                    bail!(
+                        "--fabric {provider}: the gateway does not serve S3 over it{}",
+                        gateway.rdma_advice()
+                    );
+                }
+            }
+            gateway.rdma.retain(|endpoint| arguments.fabric.contains(&endpoint.provider()));
+        }
+        Ok(gateway)
+    }
+
+    /// The first gateway of a cluster on this machine.
+    fn of_cluster(folder: &Path, arguments: &GatewayArguments) -> Result<Self> {
+        cluster_section_of(folder)?.timeout_scale.set_for_process();
+        let file: GatewayFile = config::read(&folder.join("gateway-1").join("config.toml"))?;
+        let served = match file.rdma_listen.is_empty() {
+            true => Vec::new(),
+            false => Fabric::Auto.endpoints(&file.rdma_listen)?,
+        };
+        let keys = config::read(&folder.join("credentials"))?;
+        let scheme = if file.tls.is_some() { "https" } else { "http" };
+        let certificate = file.tls.map(|tls| tls.certificate);
+        Ok(Self {
+            http: format!("{scheme}://{}", reachable(to_listen(&file.listen)?)),
+            rdma: served.into_iter().map(|at| at.endpoint).collect(),
+            region: file.region,
+            keys,
+            processes: Processes::of_cluster(folder)?,
+            folder: Some(folder.to_owned()),
+            ca_bundle: certificate.or_else(|| arguments.ca_bundle.clone()),
+            bucket: arguments.bucket.clone(),
+        })
+    }
+
+    fn as_named(arguments: &GatewayArguments) -> Result<Self> {
+        let (Some(http), Some(access_key), Some(secret_key)) =
+            (arguments.endpoint.clone(), arguments.access_key.clone(), arguments.secret_key.clone())
+        else {
+            bail!(
+                "where to? Give --data DIR for a cluster of this machine, or --endpoint, --access-key and --secret-key, and --at for S3 over RDMA"
+            );
+        };
+        Ok(Self {
+            http,
+            rdma: arguments.at.clone(),
+            region: arguments.region.clone(),
+            keys: Credentials { access_key, secret_key },
+            processes: Processes::of_pids(&arguments.pids)?,
+            folder: None,
+            ca_bundle: arguments.ca_bundle.clone(),
+            bucket: arguments.bucket.clone(),
+        })
+    }
+
+    /// That it serves S3 over RDMA.
+    pub(super) fn check_rdma(&self) -> Result<()> {
+        match self.rdma.is_empty() {
+            true => bail!("nothing serves S3 over RDMA{}", self.rdma_advice()),
+            false => Ok(()),
+        }
+    }
+
+    /// What to do for S3 over RDMA, where there is none.
+    fn rdma_advice(&self) -> String {
+        match &self.folder {
+            _ if !self.rdma.is_empty() => String::new(),
+            Some(folder) => {
+                format!(": start the cluster in {} with `tenfour up --rdma`", folder.display())
+            }
+            None => ": --at says where a gateway does, such as verbs:10.0.0.4:9100".to_owned(),
+        }
+    }
+
+    /// The bucket over HTTP; it is there afterwards.
+    pub(super) async fn bucket(&self) -> Result<S3> {
+        let (keys, trusted) = (&self.keys, self.ca_bundle.as_deref());
+        let (http, region) = (&self.http, &self.region);
+        let client =
+            S3::with_ca_bundle(http, region, &self.bucket, &keys.access_key, &keys.secret_key, trusted)?;
+        client.create_bucket().await.with_context(|| format!("bucket {} at {}", self.bucket, self.http))?;
+        Ok(client)
+    }
+
+    /// The same, with another bucket for the load.
+    pub(super) fn with_bucket(&self, bucket: String) -> Self {
+        Self { bucket, ..self.clone() }
+    }
+
+    pub(super) fn bucket_name(&self) -> &str {
+        &self.bucket
+    }
+
+    /// What its cluster's gateways have counted, where that can be seen.
+    pub(super) async fn counters(&self) -> Result<Counters> {
+        match &self.folder {
+            Some(folder) => Ok(counters::sums(&counter_sockets(folder)?).await.unwrap_or_default()),
+            None => Ok(Counters::new()),
+        }
+    }
+}
+
+/// An address to connect to, of one to listen at.
+fn reachable(mut address: SocketAddr) -> SocketAddr {
+    if address.ip().is_unspecified() {
+        address.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
+    address
+}

@@ -1,0 +1,228 @@
+//! A closed loop: so many workers, each making one request after the other until the time is up.
+//!
+//! Every object's content follows from its number, and every byte that comes back is compared. The load generator's own work is
+//! kept small (contents are slices of one block), but it shares the machine with the servers: rates are lower bounds.
+
+use super::cost::Cost;
+use super::processes::{CpuSeconds, Processes};
+use anyhow::Result;
+use hdrhistogram::Histogram;
+use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+use tenfour_client::{Pattern, S3};
+use tenfour_report::units::ByteSize;
+
+/// Most keys that one measurement spreads its PUTs over: later ones replace earlier ones.
+const KEYS_MAX: u64 = 4096;
+/// Bytes that the keys of one measurement hold at most together.
+const KEPT_BYTES_MAX: u64 = 4 << 30;
+/// A worker that fails more often gives up.
+const FAILURES_MAX: u64 = 100;
+/// Larger bodies are made as they are sent.
+const BODY_BYTES_AT_ONCE_MAX: u64 = 64 << 10;
+
+/// What is loaded with.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Operation {
+    Put,
+    Get,
+}
+
+impl Operation {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Put => "PUT",
+            Self::Get => "GET",
+        }
+    }
+}
+
+/// How a worker reaches the store.
+pub(super) trait Requester: Send + 'static {
+    /// Has an object's bytes where a PUT takes them from; not timed. Without it they are made as they are sent.
+    fn prepare(&mut self, _content: Pattern) -> impl Future<Output = Result<()>> + Send {
+        std::future::ready(Ok(()))
+    }
+    /// Stores an object.
+    fn put(&mut self, key: &str, content: Pattern) -> impl Future<Output = Result<()>> + Send;
+    /// Reads one and compares every byte.
+    fn get(&mut self, key: &str, content: Pattern) -> impl Future<Output = Result<()>> + Send;
+}
+
+impl Requester for S3 {
+    async fn put(&mut self, key: &str, content: Pattern) -> Result<()> {
+        match content.len() <= BODY_BYTES_AT_ONCE_MAX {
+            true => S3::put(self, key, content.to_bytes()).await?,
+            false => S3::put(self, key, content).await?,
+        };
+        Ok(())
+    }
+
+    async fn get(&mut self, key: &str, content: Pattern) -> Result<()> {
+        self.get_compare(key, &content).await?;
+        Ok(())
+    }
+}
+
+/// The objects of one load: stored first, then read. Clones are the same.
+#[derive(Clone)]
+pub(super) struct Objects {
+    prefix: String,
+    size: u64,
+    keys: u64,
+    /// Counted apart: PUTs leave no key out, also where they take turns with GETs.
+    puts: Arc<AtomicU64>,
+    gets: Arc<AtomicU64>,
+    /// How many are there.
+    stored: Arc<AtomicU64>,
+}
+
+impl Objects {
+    pub(super) fn new(prefix: String, size: ByteSize) -> Self {
+        let keys = (KEPT_BYTES_MAX / size.0.max(1)).clamp(1, KEYS_MAX);
+        Self {
+            prefix,
+            size: size.0,
+            keys,
+            puts: Arc::default(),
+            gets: Arc::default(),
+            stored: Arc::default(),
+        }
+    }
+
+    /// The same, of no more bytes together than so many, or of one object.
+    pub(super) fn within(self, bytes: ByteSize) -> Self {
+        Self { keys: (bytes.0 / self.size.max(1)).clamp(1, self.keys), ..self }
+    }
+
+    /// How long it took.
+    async fn once<W: Requester>(&self, way: &mut W, operation: Operation) -> Result<Duration> {
+        match operation {
+            Operation::Put => {
+                let key = self.puts.fetch_add(1, Ordering::Relaxed) % self.keys;
+                let content = Pattern::new(key, self.size);
+                way.prepare(content).await?;
+                let began = Instant::now();
+                way.put(&self.key(key), content).await?;
+                self.stored.fetch_max(key + 1, Ordering::Relaxed);
+                Ok(began.elapsed())
+            }
+            Operation::Get => {
+                let stored = self.stored.load(Ordering::Relaxed).max(1);
+                let key =
+                    self.gets.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15) % stored;
+                let began = Instant::now();
+                way.get(&self.key(key), Pattern::new(key, self.size)).await?;
+                Ok(began.elapsed())
+            }
+        }
+    }
+
+    fn key(&self, number: u64) -> String {
+        format!("{}/{number:08}", self.prefix)
+    }
+}
+
+/// What a load came to.
+pub(super) struct Measured {
+    pub(super) seconds: f64,
+    pub(super) latency_ns: Histogram<u64>,
+    pub(super) failures: u64,
+    pub(super) first_failure: Option<String>,
+    /// Of the servers.
+    pub(super) cpu: CpuSeconds,
+    /// Of this process, which makes the load.
+    pub(super) client_cpu_seconds: f64,
+}
+
+impl Measured {
+    pub(super) fn nothing() -> Result<Self> {
+        Ok(Self {
+            seconds: 0.0,
+            latency_ns: Histogram::new(3)?,
+            failures: 0,
+            first_failure: None,
+            cpu: CpuSeconds::new(),
+            client_cpu_seconds: 0.0,
+        })
+    }
+
+    /// The two as one.
+    pub(super) fn add(&mut self, more: Self) -> Result<()> {
+        self.seconds += more.seconds;
+        self.latency_ns.add(more.latency_ns)?;
+        self.failures += more.failures;
+        self.first_failure = self.first_failure.take().or(more.first_failure);
+        more.cpu.into_iter().for_each(|(role, seconds)| *self.cpu.entry(role).or_default() += seconds);
+        self.client_cpu_seconds += more.client_cpu_seconds;
+        Ok(())
+    }
+
+    pub(super) fn operations(&self) -> u64 {
+        self.latency_ns.len()
+    }
+
+    pub(super) fn operations_per_second(&self) -> f64 {
+        self.operations() as f64 / self.seconds
+    }
+
+    pub(super) fn quantile_us(&self, quantile: f64) -> f64 {
+        self.latency_ns.value_at_quantile(quantile) as f64 / 1e3
+    }
+
+    /// Of all servers.
+    pub(super) fn cpu_seconds(&self) -> f64 {
+        self.cpu.values().sum()
+    }
+}
+
+/// Runs one worker for each way, which come back.
+pub(super) async fn run<W: Requester>(
+    operation: Operation,
+    objects: &Objects,
+    ways: Vec<W>,
+    duration: Duration,
+    processes: &Processes,
+) -> Result<(Measured, Vec<W>)> {
+    let working = async {
+        let mut measured = Measured::nothing()?;
+        let mut back = Vec::with_capacity(ways.len());
+        let end = Instant::now() + duration;
+        let mut workers = tokio::task::JoinSet::new();
+        for way in ways {
+            workers.spawn(work(way, operation, objects.clone(), end));
+        }
+        while let Some(done) = workers.join_next().await {
+            let (way, tally) = done??;
+            back.push(way);
+            measured.add(tally)?;
+        }
+        anyhow::Ok((measured, back))
+    };
+    let ((mut measured, back), cost) = Cost::of(processes, working).await?;
+    measured.seconds = cost.seconds;
+    measured.client_cpu_seconds = cost.client_seconds;
+    measured.cpu = cost.servers;
+    Ok((measured, back))
+}
+
+async fn work<W: Requester>(
+    mut way: W,
+    operation: Operation,
+    objects: Objects,
+    end: Instant,
+) -> Result<(W, Measured)> {
+    let mut tally = Measured::nothing()?;
+    while Instant::now() < end && tally.failures < FAILURES_MAX {
+        match objects.once(&mut way, operation).await {
+            Ok(took) => tally.latency_ns.record(took.as_nanos() as u64)?,
+            Err(error) => {
+                tally.failures += 1;
+                tally.first_failure.get_or_insert_with(|| format!("{} {error:#}", operation.name()));
+            }
+        }
+    }
+    Ok((way, tally))
+}

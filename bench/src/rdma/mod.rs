@@ -1,0 +1,251 @@
+//! `tenfour bench rdma`: GET and PUT over the native protocol, on every transport that a gateway serves it on, beside HTTP.
+//!
+//! All ways store and read the same objects and take turns, a slice of the time each, so that what else the machine does hits them
+//! alike: the ratios within one run are what it is for. All ways do the same work: an object's bytes lie in memory before a PUT is
+//! timed, and a GET ends when they lie in memory and every one was compared, so that each way also reads what the others stored.
+//! Servers and clients wait for events; nothing polls busily.
+
+mod report;
+
+use super::gateway::{BenchedGateway, GatewayArguments};
+use super::load::{self, Measured, Objects, Operation};
+use super::processes::{GATEWAY, Processes};
+use super::transport::{HTTP, Transport};
+use anyhow::{Context, Result, bail};
+use std::path::PathBuf;
+use std::time::Duration;
+use tenfour_daemon::report::counters::{self, Counters};
+use tenfour_rdma::Provider;
+use tenfour_report::units::ByteSize;
+use tenfour_types::WireEncryption;
+
+/// Before a measurement, each way runs for so long without one.
+const WARM_UP: Duration = Duration::from_millis(200);
+/// Shortest slice: CPU time is counted in ticks of 10 ms.
+const SLICE_MIN: Duration = Duration::from_millis(500);
+
+/// Options of `tenfour bench rdma`.
+#[derive(clap::Args, Clone, Debug)]
+pub struct RdmaArguments {
+    #[command(flatten)]
+    gateway: GatewayArguments,
+    /// Object sizes, at most 64MiB.
+    #[arg(long, value_name = "SIZES", value_delimiter = ',', default_value = "4KiB,1MiB")]
+    sizes: Vec<ByteSize>,
+    /// Requests in flight: over HTTP on as many connections, over the native protocol on one.
+    #[arg(long, value_name = "COUNTS", value_delimiter = ',', default_value = "1,16")]
+    concurrency: Vec<usize>,
+    /// How long PUT and GET are measured over each way.
+    #[arg(long, value_name = "SECONDS", default_value_t = 6)]
+    seconds: u64,
+    /// Slices that this time is cut into, each half a second or longer; the ways take turns.
+    #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    rounds: u32,
+    /// Also write the results here, as JSON.
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
+}
+
+/// One line of the table.
+struct Row {
+    over: String,
+    operation: Operation,
+    size: ByteSize,
+    concurrency: usize,
+    measured: Measured,
+    /// What the gateways counted meanwhile.
+    counted: Counters,
+}
+
+/// Measures and prints.
+pub async fn run(arguments: RdmaArguments) -> Result<()> {
+    let largest = ByteSize::mib(64);
+    if let Some(size) = arguments.sizes.iter().find(|size| **size > largest) {
+        bail!("--sizes {size}: {largest} at most");
+    }
+    let slice = Duration::from_secs(arguments.seconds) / arguments.rounds;
+    if slice < SLICE_MIN {
+        bail!(
+            "--seconds {} in --rounds {} makes slices of {} ms, too short for CPU time that is counted in ticks of 10 ms: give \
+             each {} ms or more, by more seconds or fewer rounds",
+            arguments.seconds,
+            arguments.rounds,
+            slice.as_millis(),
+            SLICE_MIN.as_millis()
+        );
+    }
+    let gateway = BenchedGateway::find(&arguments.gateway)?;
+    gateway.check_rdma()?;
+    let transports = transports(&arguments, &gateway).await?;
+    let bench = Bench { arguments: &arguments, gateway: &gateway, transports: &transports };
+    let mut rows = Vec::new();
+    for size in &arguments.sizes {
+        for concurrency in &arguments.concurrency {
+            let concurrency = (*concurrency).max(1);
+            let objects = Objects::new(format!("bench/rdma/{size}x{concurrency}"), *size);
+            for operation in [Operation::Put, Operation::Get] {
+                rows.extend(bench.measure(operation, *size, concurrency, &objects).await?);
+                eprintln!("{} {size} ×{concurrency}: measured", operation.name());
+            }
+        }
+    }
+    report::print(&rows, &gateway.processes);
+    if let Some(path) = &arguments.json {
+        std::fs::write(path, serde_json::to_vec_pretty(&report::as_json(&rows))?)
+            .with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    let failures: u64 = rows.iter().map(|row| row.measured.failures).sum();
+    match rows.iter().find_map(|row| Some((&row.over, row.measured.first_failure.as_deref()?))) {
+        Some((over, failure)) => bail!("{failures} requests failed, the first over {over} with: {failure}"),
+        None => Ok(()),
+    }
+}
+
+/// HTTP, and every transport that was named, which must be there, or all that are.
+async fn transports(arguments: &RdmaArguments, gateway: &BenchedGateway) -> Result<Vec<Transport>> {
+    let mut transports = vec![Transport::http(gateway.bucket().await?)];
+    let most = arguments.concurrency.iter().copied().max().unwrap_or(1).max(1);
+    let size = arguments.sizes.iter().max().copied().unwrap_or_default();
+    for endpoint in &gateway.rdma {
+        let before = transports.len();
+        // A gateway may have one of the two alone: an older version does not encrypt, and others refuse plain text.
+        let encryptions = match endpoint.provider() {
+            Provider::Tcp => &[WireEncryption::Never, WireEncryption::Always][..],
+            Provider::Shm | Provider::Verbs => &[WireEncryption::Auto],
+        };
+        for (left, encryption) in (0..encryptions.len()).rev().zip(encryptions) {
+            match Transport::native(gateway, endpoint, (most, size.as_usize()), *encryption).await {
+                Ok(transport) => transports.push(transport),
+                Err(error)
+                    if arguments.gateway.fabric.is_empty() || left > 0 || transports.len() > before =>
+                {
+                    eprintln!("{endpoint} is left out with encryption {encryption}: {error:#}");
+                }
+                Err(error) => return Err(error.context(format!("cannot connect to {endpoint}"))),
+            }
+        }
+    }
+    match transports.len() {
+        1 => bail!("the gateway cannot be reached over RDMA"),
+        _ => Ok(transports),
+    }
+}
+
+struct Bench<'a> {
+    arguments: &'a RdmaArguments,
+    gateway: &'a BenchedGateway,
+    transports: &'a [Transport],
+}
+
+impl Bench<'_> {
+    async fn measure(
+        &self,
+        operation: Operation,
+        size: ByteSize,
+        concurrency: usize,
+        objects: &Objects,
+    ) -> Result<Vec<Row>> {
+        let rounds = self.arguments.rounds;
+        let slice = Duration::from_secs(self.arguments.seconds) / rounds;
+        let mut rows = Vec::new();
+        let mut ways = Vec::new();
+        for transport in self.transports {
+            let (_, warm) =
+                load::run(operation, objects, transport.ways(concurrency), WARM_UP, &Processes::default())
+                    .await?;
+            ways.push(warm);
+            let (over, measured, counted) = (transport.name.clone(), Measured::nothing()?, Counters::new());
+            rows.push(Row { over, operation, size, concurrency, measured, counted });
+        }
+        for round in 0..rounds as usize {
+            for at in turns(round, self.transports.len()) {
+                let (Some(row), Some(ways)) = (rows.get_mut(at), ways.get_mut(at)) else { continue };
+                let before = self.gateway.counters().await?;
+                let taken = std::mem::take(ways);
+                let (measured, back) =
+                    load::run(operation, objects, taken, slice, &self.gateway.processes).await?;
+                *ways = back;
+                row.measured.add(measured)?;
+                counters::add_growth(&mut row.counted, &before, &self.gateway.counters().await?);
+            }
+        }
+        Ok(rows)
+    }
+}
+
+/// The order of a round, so that over the rounds nobody always comes first, nor always after the same one: each order is followed by
+/// its reverse.
+fn turns(round: usize, count: usize) -> Vec<usize> {
+    let turns = (0..count).map(|turn| (round / 2 + turn) % count);
+    if round.is_multiple_of(2) { turns.collect() } else { turns.rev().collect() }
+}
+
+impl Row {
+    fn is_http(&self) -> bool {
+        self.over == HTTP
+    }
+
+    /// Whether it measures the same as another, perhaps over another way.
+    fn is_like(&self, other: &Self) -> bool {
+        (self.operation, self.size, self.concurrency) == (other.operation, other.size, other.concurrency)
+    }
+
+    /// Microseconds for each operation.
+    fn each_us(&self, seconds: f64) -> f64 {
+        seconds * 1e6 / self.measured.operations().max(1) as f64
+    }
+
+    /// CPU of the servers of a role for each operation, microseconds.
+    fn role_us(&self, role: &str) -> f64 {
+        self.each_us(self.measured.cpu.get(role).copied().unwrap_or(0.0))
+    }
+
+    fn client_us(&self) -> f64 {
+        self.each_us(self.measured.client_cpu_seconds)
+    }
+
+    /// GETs whose bytes the gateways had in memory, of a hundred.
+    fn cached_percent(&self) -> Option<f64> {
+        let hits = *self.counted.get("cache_hits").filter(|_| self.operation == Operation::Get)?;
+        Some(hits as f64 * 100.0 / self.measured.operations().max(1) as f64)
+    }
+
+    /// CPU of the gateways for each operation, where they are told from other servers.
+    fn gateway_us(&self) -> Option<f64> {
+        self.measured.cpu.contains_key(GATEWAY).then(|| self.role_us(GATEWAY))
+    }
+
+    /// Of the client and of what it speaks with.
+    fn ends_us(&self) -> Option<f64> {
+        Some(self.client_us() + self.gateway_us()?)
+    }
+
+    fn all_us(&self) -> f64 {
+        self.client_us() + self.each_us(self.measured.cpu_seconds())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::turns;
+
+    #[test]
+    fn everybody_comes_after_everybody_alike() {
+        for count in 1..5 {
+            let rounds: Vec<_> = (0..2 * count).map(|round| turns(round, count)).collect();
+            for one in 0..count {
+                assert_eq!(rounds.iter().filter(|round| round[0] == one).count(), 2, "{rounds:?}");
+                for other in (0..count).filter(|other| *other != one) {
+                    let follows = |first: usize, then: usize| {
+                        rounds
+                            .iter()
+                            .flat_map(|round| round.windows(2))
+                            .filter(|pair| **pair == [first, then])
+                            .count()
+                    };
+                    assert_eq!(follows(one, other), follows(other, one), "{one} and {other}: {rounds:?}");
+                }
+            }
+        }
+    }
+}

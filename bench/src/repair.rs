@@ -1,0 +1,261 @@
+//! `tenfour bench repair`: a whole cluster of its own, one node of which loses its disk, and what it costs until everything is there again.
+//!
+//! The lost disk is the folder of one node, taken away while it runs; nobody tells the cluster. What is measured is what an operator waits
+//! for: the time from the loss to the last stripe at full width, and in it the repair itself. CPU is that of all processes of the cluster,
+//! whatever else they do meanwhile; nothing else is asked of them. At the end the nodes read every shard, and a model tells what it means for clusters of
+//! real sizes.
+
+pub(super) mod model;
+
+use super::processes::cpu_seconds;
+use anyhow::{Context, Result, bail};
+use serde_json::json;
+use std::path::PathBuf;
+use std::time::Duration;
+use tenfour_client::{Pattern, S3};
+use tenfour_daemon::config::{self, NodeFile, defaults};
+use tenfour_daemon::internal_gateway::internal_gateway;
+use tenfour_daemon::local::addresses::free_addresses;
+use tenfour_daemon::local::cluster::LocalCluster;
+use tenfour_daemon::local::console::ConsoleWish;
+use tenfour_daemon::local::fabric::FabricArguments;
+use tenfour_daemon::local::layout::ClusterOptions;
+use tenfour_daemon::table;
+use tenfour_daemon::verify::widths;
+use tenfour_metadata_client::api::cluster::RepairProgress;
+use tenfour_report::cluster_status;
+use tenfour_report::stripes::{all_stripes, away_on};
+use tenfour_report::units::{ByteSize, Period};
+use tenfour_types::{NodeId, Scaled};
+use tokio::time::{Instant, sleep};
+
+/// The node that loses its disk, and the name of its process.
+const VICTIM: (NodeId, &str) = (NodeId(5), "node-05");
+/// Requests in flight while objects are stored.
+const CONCURRENCY: u64 = 4;
+/// How often the cluster is looked at.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// What a node tells of its repair last arrives within this.
+const LAST_WORD: Duration = Duration::from_millis(1500);
+/// A cluster that is not whole again after this will not be.
+const HEALED_WITHIN: Duration = Duration::from_secs(1800);
+
+/// Options of `tenfour bench repair`.
+#[derive(clap::Args, Clone, Debug)]
+pub struct RepairArguments {
+    /// Object bytes that are stored before the loss; a fourteenth of 1.4 times as much is lost.
+    #[arg(long, value_name = "SIZE", default_value = "1GiB")]
+    data: ByteSize,
+    /// Size of each object.
+    #[arg(long, value_name = "SIZE", default_value = "8MiB")]
+    object: ByteSize,
+    /// Bytes a second that the node's repair may read; 0 for as many as it can.
+    #[arg(long, value_name = "SIZE", default_value = "0")]
+    repair_bandwidth: ByteSize,
+    /// The fabric.
+    #[command(flatten)]
+    fabric: FabricArguments,
+    /// Where the cluster's temporary folder is made: on the disks that are to be measured.
+    #[arg(long, value_name = "DIR")]
+    folder: Option<PathBuf>,
+    /// Also write the results here, as JSON.
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
+    #[command(flatten)]
+    size: model::Size,
+}
+
+/// What a repair took.
+struct Measured {
+    /// From the loss to full width.
+    healed: Duration,
+    /// From the map by which shards were missing to the one by which all are there.
+    repairing: Duration,
+    repair: RepairProgress,
+    cpu_seconds: f64,
+}
+
+/// Measures and prints.
+pub async fn run(arguments: RepairArguments) -> Result<()> {
+    if arguments.size.model {
+        arguments.size.print();
+        return Ok(());
+    }
+    arguments.fabric.check()?;
+    if arguments.object.0 == 0 || arguments.data < arguments.object {
+        bail!("--data {} holds no object of --object {}", arguments.data, arguments.object);
+    }
+    let place = arguments.folder.clone().unwrap_or_else(std::env::temp_dir);
+    let folder = tempfile::Builder::new()
+        .prefix("tenfour-bench-")
+        .tempdir_in(&place)
+        .with_context(|| format!("no folder can be made in {}", place.display()))?;
+    eprintln!("starting a cluster in {} …", folder.path().display());
+    let options = ClusterOptions {
+        s3: *free_addresses(1, &[])?.first().context("no free port")?,
+        console: ConsoleWish::Nowhere,
+        rdma: None,
+        tls: None,
+        nodes: None,
+        gateways: 1,
+        region: None,
+        domain: None,
+        fabric: arguments.fabric.clone(),
+        etag: "fast".to_owned(),
+        codec: "auto".to_owned(),
+        credentials: None,
+        segment: ByteSize::mib(64),
+        cache: ByteSize::default(),
+        metadata_backup_every: Period::default(),
+        lifecycle_day: defaults::lifecycle_day(),
+        encrypt: false,
+        sse_c_without_tls: false,
+        sigv2: defaults::sigv2(),
+        events: Vec::new(),
+        audit_log: None,
+        master_key_file: None,
+        kms: Vec::new(),
+    };
+    let cluster = LocalCluster::start(folder.path(), options, true).await?;
+    let measured = measure(&arguments, &cluster).await;
+    cluster.stop().await;
+    report(&arguments, &measured?)
+}
+
+async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<Measured> {
+    store(arguments, cluster).await?;
+    // Everything else counts from a cluster that is whole.
+    whole_again(cluster, 0).await?;
+    let file = cluster.layout.config_file(VICTIM.1);
+    let mut node: NodeFile = config::read(&file)?;
+    node.repair_bandwidth = arguments.repair_bandwidth;
+    config::write_private(&file, &node)?;
+    let target = node.targets.first().context("the node has no disk")?.folder.clone();
+
+    let (before, read_before) = (cpu(cluster)?, read_by_others(cluster).await?);
+    let epoch = cluster.metadata().refresh_map().await?.epoch.0;
+    eprintln!("a disk is lost: {}", target.display());
+    let lost = Instant::now();
+    std::fs::remove_dir_all(&target).with_context(|| format!("cannot remove {}", target.display()))?;
+    let repairing = whole_again(cluster, epoch).await?;
+    let healed = lost.elapsed();
+    let after = cpu(cluster)?;
+    // The node that lost its disk is another process since: all that one has used is this repair's.
+    let used = after.iter().map(|(pid, seconds)| {
+        let earlier = before.iter().find(|(known, _)| known == pid).map_or(0.0, |(_, seconds)| *seconds);
+        seconds - earlier
+    });
+    let cpu_seconds = used.sum();
+    sleep(LAST_WORD.scaled()).await;
+    let status = cluster_status(cluster.metadata()).await?;
+    let mut repair = status.repair.get(&VICTIM.0).copied().context("the node tells nothing")?;
+    // Others compute for it.
+    repair.bytes_read += read_by_others(cluster).await?.saturating_sub(read_before);
+    check(arguments, cluster).await?;
+    Ok(Measured { healed, repairing, repair, cpu_seconds })
+}
+
+async fn store(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
+    let (keys, endpoints) = (cluster.credentials(), cluster.endpoints());
+    let endpoint = endpoints.first().context("no gateway")?;
+    let region = &cluster.layout.plan.region;
+    let client = S3::new(endpoint, region, "bench", &keys.access_key, &keys.secret_key)?;
+    client.create_bucket().await?;
+    let (count, bytes) = (arguments.data.0 / arguments.object.0, arguments.object.0);
+    eprintln!("storing {count} objects of {} …", arguments.object);
+    let mut workers = tokio::task::JoinSet::new();
+    for worker in 0..CONCURRENCY {
+        let client = client.clone();
+        workers.spawn(async move {
+            for number in (worker..count).step_by(CONCURRENCY as usize) {
+                client.put(&format!("{number:08}"), Pattern::new(number, bytes)).await?;
+            }
+            anyhow::Ok(())
+        });
+    }
+    while let Some(done) = workers.join_next().await {
+        done??;
+    }
+    Ok(())
+}
+
+/// Waits until every shard is where it belongs, by a map newer than `epoch`; returns for how long some were known not to be.
+async fn whole_again(cluster: &LocalCluster, epoch: u64) -> Result<Duration> {
+    let deadline = Instant::now() + HEALED_WITHIN.scaled();
+    let mut missing_since = None;
+    loop {
+        // The map alone, which travels only when it has changed: what answers cost is measured too.
+        let map = cluster.metadata().refresh_map().await?;
+        let is_narrow = map.groups_at_full_width() < map.groups.len();
+        let targets: Vec<_> = map.targets.keys().copied().collect();
+        if map.epoch.0 > epoch && !is_narrow && away_on(cluster.metadata(), &targets).await? == 0 {
+            return Ok(missing_since.map_or(Duration::ZERO, |since: Instant| since.elapsed()));
+        }
+        if map.epoch.0 > epoch {
+            missing_since.get_or_insert_with(Instant::now);
+        }
+        if Instant::now() > deadline {
+            bail!("the cluster is not at full width after {} s", HEALED_WITHIN.scaled().as_secs());
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Bytes that the repair of all other nodes has read.
+async fn read_by_others(cluster: &LocalCluster) -> Result<u64> {
+    let status = cluster_status(cluster.metadata()).await?;
+    let own = status.repair.get(&VICTIM.0).map_or(0, |repair| repair.bytes_read);
+    Ok(tenfour_report::repair::sum(&status).bytes_read.saturating_sub(own))
+}
+
+/// CPU seconds by process.
+fn cpu(cluster: &LocalCluster) -> Result<Vec<(u32, f64)>> {
+    cluster.pids().into_iter().map(|pid| Ok((pid, cpu_seconds(pid)?))).collect()
+}
+
+/// Has the nodes read every shard: a repair that left one out was not measured.
+async fn check(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
+    let gateway = internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric).await?;
+    let rows = all_stripes(cluster.metadata()).await?;
+    let found = widths(&gateway, &rows).await?;
+    gateway.shutdown().await;
+    if found.full < found.stripes || found.stripes == 0 {
+        bail!("{} of {} stripes have 14 whole shards after the repair", found.full, found.stripes);
+    }
+    Ok(())
+}
+
+fn report(arguments: &RepairArguments, measured: &Measured) -> Result<()> {
+    let Measured { healed, repairing, repair, cpu_seconds } = measured;
+    let rebuilt = repair.bytes_rebuilt.max(1) as f64;
+    let rate = rebuilt / 1e6 / repairing.as_secs_f64().max(0.001);
+    let read = repair.bytes_read as f64 / rebuilt;
+    let cpu = cpu_seconds / (rebuilt / f64::from(1 << 30));
+    table::print(
+        &["stored", "rebuilt", "shards", "MB/s rebuilt", "read per byte", "CPU s/GiB", "back to full width"],
+        &[vec![
+            arguments.data.to_string(),
+            ByteSize(repair.bytes_rebuilt).to_string(),
+            repair.shards_rebuilt.to_string(),
+            format!("{rate:.1}"),
+            format!("{read:.2}"),
+            format!("{cpu:.2}"),
+            format!("{:.1} s", healed.as_secs_f64()),
+        ]],
+    );
+    println!();
+    let mut size = arguments.size.clone();
+    size.cpu = cpu;
+    size.print();
+    if let Some(path) = &arguments.json {
+        let document = json!({
+            "stored_bytes": arguments.data.0, "object_bytes": arguments.object.0, "repair_bandwidth": arguments.repair_bandwidth.0,
+            "shards_rebuilt": repair.shards_rebuilt, "bytes_rebuilt": repair.bytes_rebuilt, "bytes_read": repair.bytes_read,
+            "mb_per_s": rate, "bytes_read_per_byte": read, "cpu_seconds_per_gib": cpu, "cpu_seconds": cpu_seconds,
+            "repair_seconds": repairing.as_secs_f64(), "full_width_seconds": healed.as_secs_f64(),
+        });
+        std::fs::write(path, serde_json::to_vec_pretty(&document)?)
+            .with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    Ok(())
+}

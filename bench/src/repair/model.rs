@@ -1,0 +1,227 @@
+//! How long a lost disk takes in clusters that nobody has at hand. Where its shards go, and which disks they are read from, is decided by the placement that
+//! real clusters use; what a byte costs is measured, or given.
+//!
+//! The disks, links and cores do nothing else meanwhile, and the slowest of them is what one waits for.
+
+use anyhow::Result;
+use clap::{Args as _, Command, FromArgMatches as _};
+use std::collections::{BTreeMap, BTreeSet};
+use tenfour_daemon::table;
+use tenfour_placement::{
+    ClusterMap, Node, NodeState, Target, TargetState, diff, group_count_to_ask_for, plan, refill,
+};
+use tenfour_report::units::ByteSize;
+use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
+use tenfour_types::{Level, NodeId, TargetId};
+
+/// Stripes of each placement group that are counted: enough to even out which ten shards are read.
+const PORTIONS: usize = 26;
+
+/// The clusters, and what their machines can do.
+#[derive(clap::Args, Clone, Debug)]
+pub(crate) struct Size {
+    /// Only compute how long a lost disk takes in clusters of these sizes; nothing is started.
+    #[arg(long)]
+    pub(super) model: bool,
+    /// Nodes of each cluster.
+    #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [14, 200])]
+    nodes: Vec<u32>,
+    /// Disks of each node.
+    #[arg(long, value_name = "N", default_value_t = 12)]
+    disks: u32,
+    /// Placement groups, as given to `tenfour admin lay-groups`; by default as many as that makes.
+    #[arg(long, value_name = "N")]
+    groups: Option<usize>,
+    /// What is lost with a disk.
+    #[arg(long, value_name = "SIZE", default_value = "18.2TiB")]
+    disk_size: ByteSize,
+    /// What a disk reads in a second, of shards that lie apart.
+    #[arg(long, value_name = "SIZE", default_value = "80MiB")]
+    disk_reads: ByteSize,
+    /// What a disk stores in a second: half of what it writes, since space is zeroed before it is used.
+    #[arg(long, value_name = "SIZE", default_value = "90MiB")]
+    disk_stores: ByteSize,
+    /// What a node's link carries in a second, each way.
+    #[arg(long, value_name = "SIZE", default_value = "2.8GiB")]
+    link: ByteSize,
+    /// Cores of each node.
+    #[arg(long, value_name = "N", default_value_t = 16)]
+    cores: u32,
+    /// CPU seconds of all nodes for each GiB that is rebuilt; by default as measured.
+    #[arg(long, value_name = "SECONDS", default_value_t = 13.2)]
+    pub(super) cpu: f64,
+}
+
+/// What the busiest disk, link and node have to do, as parts of what was lost.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+struct Busiest {
+    read: f64,
+    stored: f64,
+    carried: f64,
+    /// Nodes that compute.
+    nodes: usize,
+}
+
+/// Hours that each would take alone.
+#[derive(Clone, Copy, PartialEq, Debug)]
+struct Hours {
+    reading: f64,
+    storing: f64,
+    links: f64,
+    cores: f64,
+}
+
+impl Hours {
+    /// They work side by side.
+    fn all(&self) -> f64 {
+        self.reading.max(self.storing).max(self.links).max(self.cores)
+    }
+}
+
+fn cluster(nodes: u32, disks: u32) -> ClusterMap {
+    let mut map = ClusterMap::default();
+    for node in 0..nodes {
+        let (endpoints, rack) = (Vec::new(), "rack".to_owned());
+        map.nodes.insert(NodeId(node), Node { endpoints, rack, state: NodeState::Up });
+        for disk in 0..disks {
+            let target = Target { node: NodeId(node), weight: 1, state: TargetState::Up };
+            map.targets.insert(TargetId(node * disks + disk), target);
+        }
+    }
+    map
+}
+
+/// The first disk of such a cluster is lost.
+fn lose(nodes: u32, disks: u32, groups: Option<usize>) -> Busiest {
+    let mut map = cluster(nodes, disks);
+    map.groups =
+        plan(&map, groups.unwrap_or_else(|| group_count_to_ask_for(map.targets.len(), Level::NEWEST)));
+    let lost = TargetId(0);
+    if let Some(target) = map.targets.get_mut(&lost) {
+        target.state = TargetState::Poisoned;
+    }
+    let moves = diff(&map.groups, &refill(&map.groups, &map));
+    let (mut read, mut stored) = (BTreeMap::<TargetId, f64>::new(), BTreeMap::<TargetId, f64>::new());
+    let (mut into, mut out_of) = (BTreeMap::<NodeId, f64>::new(), BTreeMap::<NodeId, f64>::new());
+    let mut helpers = BTreeSet::new();
+    let slot = 1.0 / moves.len().max(1) as f64;
+    let others = |group| {
+        let row = map.row(group).into_iter().flat_map(|row| &row.slots);
+        row.map(|slot| slot.target).filter(|target| *target != lost).collect::<Vec<_>>()
+    };
+    for moved in &moves {
+        *stored.entry(moved.to).or_default() += slot;
+        if let Some(home) = map.node_of(moved.to) {
+            *into.entry(home).or_default() += slot;
+        }
+        // Each of the others' nodes computes its part: one of the ten shards is its own.
+        let sources = others(moved.group);
+        let part = slot / sources.len().max(1) as f64;
+        for node in sources.iter().filter_map(|source| map.node_of(*source)) {
+            *into.entry(node).or_default() += part * (DATA_SHARDS - 1) as f64;
+            *out_of.entry(node).or_default() += part * DATA_SHARDS as f64;
+            helpers.insert(node);
+        }
+    }
+    for moved in moves.iter().cycle().take(moves.len() * PORTIONS) {
+        let mut sources = others(moved.group);
+        // The quickest are asked first: those that have the least to do.
+        let done = |target: &TargetId| read.get(target).copied().unwrap_or_default();
+        sources.sort_by(|a, b| done(a).total_cmp(&done(b)));
+        for source in sources.into_iter().take(DATA_SHARDS) {
+            *read.entry(source).or_default() += slot / PORTIONS as f64;
+        }
+    }
+    let most = |parts: Vec<f64>| parts.into_iter().fold(0.0, f64::max);
+    Busiest {
+        read: most(read.into_values().collect()),
+        stored: most(stored.into_values().collect()),
+        carried: most(into.into_values().chain(out_of.into_values()).collect()),
+        nodes: helpers.len(),
+    }
+}
+
+impl Size {
+    /// As it is without any option.
+    pub(crate) fn by_default() -> Result<Self> {
+        let options = Self::augment_args(Command::new("model").no_binary_name(true));
+        Ok(Self::from_arg_matches(&options.try_get_matches_from::<_, &str>([])?)?)
+    }
+
+    /// Hours until a lost disk is rebuilt in a cluster of so many nodes.
+    pub(crate) fn rebuilt_after(&self, nodes: u32) -> f64 {
+        self.hours(nodes).all()
+    }
+
+    fn hours(&self, nodes: u32) -> Hours {
+        let busiest = lose(nodes, self.disks, self.groups);
+        let lost = self.disk_size.0 as f64;
+        let at = |part: f64, rate: ByteSize| part * lost / rate.0.max(1) as f64 / 3600.0;
+        let cores = busiest.nodes as f64 * f64::from(self.cores.max(1));
+        Hours {
+            reading: at(busiest.read, self.disk_reads),
+            storing: at(busiest.stored, self.disk_stores),
+            links: at(busiest.carried, self.link),
+            cores: lost / f64::from(1 << 30) * self.cpu / cores.max(1.0) / 3600.0,
+        }
+    }
+
+    /// A table of the hours, and what they are spent with.
+    pub(super) fn print(&self) {
+        let row = |&nodes: &u32| {
+            let hours = self.hours(nodes);
+            let shown = [hours.reading, hours.storing, hours.links, hours.cores, hours.all()];
+            let counts = [nodes, self.disks].map(|count| count.to_string());
+            counts.into_iter().chain(shown.map(|hours| format!("{hours:.2}"))).collect::<Vec<_>>()
+        };
+        let rows: Vec<_> =
+            self.nodes.iter().filter(|nodes| **nodes >= TOTAL_SHARDS as u32).map(row).collect();
+        println!("a lost disk of {}, by this model, in hours:", self.disk_size);
+        table::print(
+            &["nodes", "disks each", "reading", "storing", "links", "cores", "rebuilt after"],
+            &rows,
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    #[derive(Parser)]
+    struct Program {
+        #[command(flatten)]
+        size: Size,
+    }
+
+    fn size(arguments: &[&str]) -> Size {
+        Program::parse_from(std::iter::once(&"model").chain(arguments)).size
+    }
+
+    #[test]
+    fn fourteen_nodes_rebuild_a_disk_in_half_a_day_on_the_disks_beside_it() {
+        let busiest = lose(14, 12, None);
+        // All of it goes to the eleven others of its node, and is computed by the thirteen other nodes.
+        assert!((1.0 / 11.0..1.2 / 11.0).contains(&busiest.stored), "{busiest:?}");
+        assert!((10.0 / 156.0..11.0 / 156.0).contains(&busiest.read), "{busiest:?}");
+        assert!((0.99..1.01).contains(&busiest.carried) && busiest.nodes == 13, "{busiest:?}");
+        let hours = size(&[]).hours(14);
+        assert!(hours.all() < 12.0 && hours.all() == hours.storing, "{hours:?}");
+        assert!(size(&["--link", "1.1GiB"]).hours(14).all() < 12.0, "also where links carry 10 Gbit/s");
+    }
+
+    #[test]
+    fn more_nodes_share_the_work() {
+        let [few, many] = [14, 56].map(|nodes| size(&["--disks", "4"]).hours(nodes).all());
+        assert!(many < few / 3.0, "{few} and {many}");
+    }
+
+    #[test]
+    fn a_disk_is_rebuilt_within_an_hour_however_large_the_cluster_is() {
+        for nodes in [2400, 6000] {
+            let hours = size(&["--disks", "1"]).hours(nodes);
+            assert!(hours.all() < 1.0, "{nodes} nodes: {hours:?}");
+        }
+    }
+}

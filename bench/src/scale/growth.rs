@@ -1,0 +1,223 @@
+//! How figures grow from one size to ten times as much, how they may, and the tables that say so.
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tenfour_daemon::table;
+
+/// Sizes that everything is measured at: each has ten times as much as the one before.
+pub(super) const SIZES: usize = 3;
+
+/// How a figure may grow when everything is ten times as much.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) enum Growth {
+    /// It was counted, and stays as it is. Numbers that are sent take a byte more here and there.
+    Fixed,
+    /// A time or memory of something whose work stays the same. What is small lies in caches and has fewer levels, so less than the square root of ten
+    /// counts as constant.
+    Constant,
+    /// It was counted, and grows with what there is.
+    Counted,
+    /// A time of something whose work grows with what there is: ten times as much, and as much more for the caches as where it stays the same. What looks
+    /// at everything for each thing there is takes a hundred times as long.
+    Proportional,
+    /// CPU time that may grow by half over all sizes together.
+    Flat,
+}
+
+impl Growth {
+    /// The most that it may be multiplied by.
+    fn limit(self) -> f64 {
+        match self {
+            Self::Fixed => 1.1,
+            Self::Flat => 1.5,
+            Self::Constant => 3.0,
+            Self::Counted => 12.0,
+            Self::Proportional => 30.0,
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Fixed | Self::Flat | Self::Constant => "constant",
+            Self::Counted | Self::Proportional => "proportional",
+        }
+    }
+}
+
+/// Something that was measured at one size.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(super) struct Figure {
+    /// With its unit.
+    what: String,
+    growth: Growth,
+    value: f64,
+    least: f64,
+}
+
+impl Figure {
+    pub(super) fn new(what: impl Into<String>, growth: Growth, value: f64) -> Self {
+        Self { what: what.into(), growth, value, least: 0.0 }
+    }
+
+    /// What is less counts as this much. A few microseconds say how near to the core the data of a small cluster lies, and not how the work grows.
+    pub(super) fn counted_from(self, least: f64) -> Self {
+        Self { least, ..self }
+    }
+}
+
+/// The same figure at all sizes.
+#[derive(Clone, PartialEq, Debug)]
+struct Row {
+    what: String,
+    growth: Growth,
+    values: [f64; SIZES],
+    least: f64,
+}
+
+impl Row {
+    /// By which power of the size it grows: 0 is constant, 1 proportional.
+    fn exponent(&self) -> f64 {
+        let [first, .., last] = self.values;
+        if first <= 0.0 || last <= 0.0 {
+            return 0.0;
+        }
+        // The slope of the line that fits best: sizes are evenly spaced, so that the one between does not count.
+        (last / first).log10() / (SIZES - 1) as f64
+    }
+
+    /// Whether no step multiplies it by more than may be.
+    fn keeps_limit(&self) -> bool {
+        if self.growth == Growth::Flat {
+            return self.values.iter().all(|value| *value <= self.values[0] * self.growth.limit());
+        }
+        self.values.windows(2).all(|pair| match pair {
+            [before, after] => *after <= before.max(self.least) * self.growth.limit(),
+            _ => true,
+        })
+    }
+}
+
+/// What was measured at sizes of one kind.
+pub(super) struct Growths {
+    /// What there is more and more of.
+    of: &'static str,
+    sizes: [u64; SIZES],
+    rows: Vec<Row>,
+}
+
+impl Growths {
+    /// Of figures that come in the same order at each size.
+    pub(super) fn new(of: &'static str, sizes: [u64; SIZES], figures: [Vec<Figure>; SIZES]) -> Self {
+        let [first, others @ ..] = figures;
+        let row = |(at, figure): (usize, Figure)| {
+            let [second, third] =
+                others.each_ref().map(|figures| figures.get(at).map_or(f64::NAN, |other| other.value));
+            let values = [figure.value, second, third];
+            Row { what: figure.what, growth: figure.growth, values, least: figure.least }
+        };
+        Self { of, sizes, rows: first.into_iter().enumerate().map(row).collect() }
+    }
+
+    /// How many rows there are.
+    pub(super) fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    /// What grows more than it may.
+    pub(super) fn beyond(&self) -> impl Iterator<Item = &str> {
+        self.rows.iter().filter(|row| !row.keeps_limit()).map(|row| row.what.as_str())
+    }
+
+    pub(super) fn print(&self) {
+        let sizes = self.sizes.map(grouped);
+        let header = [self.of, &sizes[0], &sizes[1], &sizes[2], "exponent", "may be"];
+        let row = |row: &Row| {
+            let mark = if row.keeps_limit() { "" } else { ", GROWS MORE" };
+            let values = row.values.map(shown).into_iter();
+            std::iter::once(row.what.clone())
+                .chain(values)
+                .chain([format!("{:.2}", row.exponent()), format!("{}{mark}", row.growth.name())])
+                .collect::<Vec<_>>()
+        };
+        table::print(&header, &self.rows.iter().map(row).collect::<Vec<_>>());
+        println!();
+    }
+
+    pub(super) fn to_json(&self) -> Value {
+        let row = |row: &Row| {
+            json!({
+                "what": row.what, "values": row.values, "exponent": row.exponent(),
+                "may_be": row.growth.name(), "grows_more": !row.keeps_limit(),
+            })
+        };
+        json!({ "of": self.of, "sizes": self.sizes, "rows": self.rows.iter().map(row).collect::<Vec<_>>() })
+    }
+}
+
+/// Three digits that count, and all before the point.
+fn shown(value: f64) -> String {
+    let places = match value {
+        value if value >= 99.95 => 0,
+        value if value >= 9.995 => 1,
+        value if value >= 0.9995 => 2,
+        _ => 3,
+    };
+    format!("{value:.places$}")
+}
+
+/// A number in groups of three digits.
+pub(super) fn grouped(number: u64) -> String {
+    let digits = number.to_string();
+    let is_begin = |at: usize| at > 0 && (digits.len() - at).is_multiple_of(3);
+    let grouped = digits
+        .chars()
+        .enumerate()
+        .flat_map(|(at, digit)| is_begin(at).then_some(',').into_iter().chain([digit]));
+    grouped.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn row(growth: Growth, values: [f64; SIZES]) -> Row {
+        Row { what: "x".to_owned(), growth, values, least: 0.0 }
+    }
+
+    #[test]
+    fn a_scan_of_everything_is_found_where_something_is_to_be_constant() {
+        assert!(!row(Growth::Constant, [1.0, 10.0, 100.0]).keeps_limit());
+        assert!(row(Growth::Counted, [1.0, 10.0, 100.0]).keeps_limit());
+        assert!(!row(Growth::Counted, [1.0, 10.0, 130.0]).keeps_limit());
+        assert!(row(Growth::Proportional, [1.0, 25.0, 300.0]).keeps_limit(), "caches");
+        assert!(row(Growth::Constant, [1.0, 2.5, 3.0]).keeps_limit(), "caches");
+        assert!(!row(Growth::Fixed, [1000.0, 1001.0, 2000.0]).keeps_limit());
+        assert!(!row(Growth::Proportional, [1.0, 2.0, 100.0]).keeps_limit(), "each step counts");
+        assert!(!row(Growth::Fixed, [1.0, f64::NAN, 1.0]).keeps_limit(), "what was not measured");
+    }
+
+    #[test]
+    fn what_takes_next_to_no_time_may_grow_up_to_what_counts() {
+        let look = |values| Row { least: 0.01, ..row(Growth::Proportional, values) };
+        assert!(look([0.0001, 0.005, 0.2]).keeps_limit());
+        assert!(!look([0.0001, 0.01, 0.4]).keeps_limit() && !look([0.0001, 0.4, 0.4]).keeps_limit());
+        assert!(!look([0.0001, f64::NAN, 0.1]).keeps_limit(), "what was not measured");
+    }
+
+    #[test]
+    fn the_exponent_says_by_which_power_it_grows() {
+        let exponent = |values| row(Growth::Fixed, values).exponent();
+        assert!((exponent([1.0, 10.0, 100.0]) - 1.0).abs() < 1e-9);
+        assert!((exponent([3.0, 300.0, 30_000.0]) - 2.0).abs() < 1e-9);
+        assert!(exponent([7.0, 7.0, 7.0]).abs() < 1e-9 && exponent([0.0, 0.0, 0.0]).abs() < 1e-9);
+    }
+
+    #[test]
+    fn numbers_can_be_read() {
+        assert_eq!([0, 999, 1000, 12_345_678].map(grouped), ["0", "999", "1,000", "12,345,678"]);
+        assert_eq!(
+            [0.0123, 1.234, 12.34, 99.97, 123_456.0].map(shown),
+            ["0.012", "1.23", "12.3", "100", "123456"]
+        );
+    }
+}

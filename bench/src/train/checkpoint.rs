@@ -1,0 +1,120 @@
+//! A checkpoint: every rank saves its state at the same time, an object in parts, and reads it back by ranges.
+
+use super::tally::Tally;
+use crate::load::Requester;
+use crate::transport::Worker;
+use anyhow::{Result, ensure};
+use std::time::Instant;
+use tenfour_client::Pattern;
+use tokio::task::JoinSet;
+
+/// What there is to save.
+#[derive(Clone, Debug)]
+pub(super) struct Checkpoint {
+    /// What all keys begin with.
+    pub(super) prefix: String,
+    /// Of each rank.
+    pub(super) bytes: u64,
+    pub(super) part_bytes: u64,
+}
+
+/// What ranks do.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Direction {
+    Save,
+    Resume,
+}
+
+impl Checkpoint {
+    fn key(&self, rank: u16) -> String {
+        format!("{}rank-{rank:05}", self.prefix)
+    }
+
+    /// The parts of a rank's state, and where each begins.
+    fn parts(&self, rank: u16) -> impl Iterator<Item = (u64, Pattern)> {
+        let (bytes, part_bytes) = (self.bytes, self.part_bytes.max(1));
+        (0..bytes.div_ceil(part_bytes)).map(move |number| {
+            let first = number * part_bytes;
+            (first, Pattern::new((u64::from(rank) << 32) | number, part_bytes.min(bytes - first)))
+        })
+    }
+
+    /// Saves a rank's state, or as many parts of it as there is time for; returns how many.
+    pub(super) async fn save(
+        &self,
+        rank: u16,
+        until: Option<Instant>,
+        worker: &mut Worker,
+        tally: &mut Tally,
+    ) -> Result<usize> {
+        let mut upload = worker.begin_upload(&self.key(rank)).await?;
+        let mut saved = 0;
+        for (_, content) in self.parts(rank) {
+            worker.prepare(content).await?;
+            let began = Instant::now();
+            worker.put_part(&mut upload).await?;
+            tally.count(began.elapsed(), content.len())?;
+            saved += 1;
+            if is_over(until) {
+                break;
+            }
+        }
+        worker.complete_upload(&upload).await?;
+        Ok(saved)
+    }
+
+    /// Reads so many parts of a rank's state back, or as many as there is time for.
+    pub(super) async fn resume(
+        &self,
+        rank: u16,
+        parts: usize,
+        until: Option<Instant>,
+        worker: &mut Worker,
+        tally: &mut Tally,
+    ) -> Result<()> {
+        let key = self.key(rank);
+        for (first, content) in self.parts(rank).take(parts) {
+            if is_over(until) {
+                break;
+            }
+            let began = Instant::now();
+            let read = worker.read(&key, Some(first), content.len()).await?;
+            ensure!(
+                content.matches(0, read),
+                "{key} is not what was saved, within {} bytes at {first}",
+                read.len()
+            );
+            tally.count(began.elapsed(), content.len())?;
+        }
+        Ok(())
+    }
+
+    /// All ranks at once, one for each worker.
+    pub(super) async fn all_ranks(&self, direction: Direction, workers: Vec<Worker>) -> Result<Tally> {
+        let mut ranks = JoinSet::new();
+        for (rank, mut worker) in (0..).zip(workers) {
+            let checkpoint = self.clone();
+            ranks.spawn(async move {
+                let mut tally = Tally::new()?;
+                match direction {
+                    Direction::Save => {
+                        checkpoint.save(rank, None, &mut worker, &mut tally).await?;
+                    }
+                    Direction::Resume => {
+                        checkpoint.resume(rank, usize::MAX, None, &mut worker, &mut tally).await?;
+                    }
+                }
+                anyhow::Ok(tally)
+            });
+        }
+        let mut tally = Tally::new()?;
+        while let Some(done) = ranks.join_next().await {
+            tally.add(&done??)?;
+        }
+        Ok(tally)
+    }
+}
+
+fn is_over(until: Option<Instant>) -> bool {
+    until.is_some_and(|until| Instant::now() >= until)
+}

@@ -1,0 +1,308 @@
+//! `tenfour bench train`: what training clusters do, against any S3 endpoint and over RDMA.
+//!
+//! An epoch over images, which are small objects in shuffled order, and one over the same images in tar shards; a checkpoint of several ranks,
+//! saved and read back; and several tenants that do all of it at once. Every byte is compared with what was stored. A request that fails ends
+//! the run, as it would end a training job: nothing is sent again.
+
+mod checkpoint;
+mod loader;
+mod read;
+mod report;
+mod set;
+mod shard;
+mod store;
+mod tally;
+mod tenants;
+
+use super::cost::Cost;
+use super::gateway::{BenchedGateway, GatewayArguments};
+use super::transport::Transport;
+use anyhow::{Context, Result, bail, ensure};
+use checkpoint::{Checkpoint, Direction};
+use clap::value_parser;
+use loader::Course;
+use report::Row;
+use serde_json::{Value, json};
+use set::DataSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tally::Tally;
+use tenfour_rdma::Endpoint;
+use tenfour_report::units::{ByteSize, Period};
+use tenfour_types::WireEncryption;
+
+/// S3 takes no smaller parts but the last.
+const PART_MIN: ByteSize = ByteSize::mib(5);
+/// Largest images, on average: each worker has one in memory.
+const IMAGE_MAX: ByteSize = ByteSize::mib(64);
+
+/// Options of `tenfour bench train`.
+#[derive(clap::Args, Clone, Debug)]
+pub struct TrainArguments {
+    #[command(flatten)]
+    gateway: GatewayArguments,
+    /// Images of the data set. It stays in the bucket, and the next run reads it again.
+    #[arg(long, value_name = "COUNT", default_value_t = 4000, value_parser = value_parser!(u32).range(1..))]
+    images: u32,
+    /// Their size on average: they have from half of it to half more.
+    #[arg(long, value_name = "SIZE", default_value = "100KiB")]
+    image_size: ByteSize,
+    /// About the size of the tar shards that have the same images.
+    #[arg(long, value_name = "SIZE", default_value = "96MiB")]
+    shard_size: ByteSize,
+    /// Chooses the images' sizes and bytes.
+    #[arg(long, value_name = "NUMBER", default_value_t = 1)]
+    seed: u64,
+    /// How often all images are read.
+    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = value_parser!(u16).range(1..))]
+    epochs: u16,
+    /// Workers that read them, each one image after the other.
+    #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = value_parser!(u16).range(1..=1024))]
+    workers: u16,
+    /// Images of a batch.
+    #[arg(long, value_name = "COUNT", default_value_t = 64, value_parser = value_parser!(u32).range(1..))]
+    batch: u32,
+    /// How long the GPU takes for a batch; 0: no time, to see how many images the store can give.
+    #[arg(long, value_name = "TIME", default_value = "20ms")]
+    step: Period,
+    /// Ranks that save a checkpoint at once; 0 leaves it out.
+    #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = value_parser!(u16).range(..=1024))]
+    ranks: u16,
+    /// What each rank saves.
+    #[arg(long, value_name = "SIZE", default_value = "128MiB")]
+    checkpoint: ByteSize,
+    /// In parts of this size, 5MiB or more; it is read back by ranges of the same.
+    #[arg(long, value_name = "SIZE", default_value = "16MiB")]
+    part: ByteSize,
+    /// Tenants at once, each with two workers that read images, one that reads shards, and one that saves checkpoints and reads them
+    /// back; 0 leaves them out.
+    #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = value_parser!(u16).range(..=1024))]
+    tenants: u16,
+    /// How long these work.
+    #[arg(long, value_name = "SECONDS", default_value_t = 5)]
+    seconds: u64,
+    /// Also write the results here, as JSON.
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
+}
+
+/// What is measured.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Load {
+    Images,
+    Shards,
+    Save,
+    Resume,
+    Tenants,
+}
+
+impl Load {
+    const ALL: [Self; 5] = [Self::Images, Self::Shards, Self::Save, Self::Resume, Self::Tenants];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Images => "images",
+            Self::Shards => "shards",
+            Self::Save => "save",
+            Self::Resume => "resume",
+            Self::Tenants => "tenants",
+        }
+    }
+}
+
+/// HTTP, or where a gateway serves S3 over RDMA.
+type Way = Option<Endpoint>;
+
+impl TrainArguments {
+    fn check(&self) -> Result<()> {
+        ensure!(
+            self.image_size.0 > 0 && self.image_size <= IMAGE_MAX,
+            "--image-size {}: 1B to {IMAGE_MAX}",
+            self.image_size
+        );
+        ensure!(self.checkpoint.0 > 0, "--checkpoint 0: with --ranks 0 there is none");
+        ensure!(
+            self.part >= PART_MIN || self.part >= self.checkpoint,
+            "--part {}: S3 takes no parts below {PART_MIN}",
+            self.part
+        );
+        Ok(())
+    }
+
+    fn is_wanted(&self, load: Load) -> bool {
+        match load {
+            Load::Images | Load::Shards => true,
+            Load::Save | Load::Resume => self.ranks > 0,
+            Load::Tenants => self.tenants > 0,
+        }
+    }
+
+    /// The most that a worker has in memory.
+    fn buffer(&self) -> ByteSize {
+        self.part.min(self.checkpoint).max(ByteSize(read::RANGE_BYTES)).max(ByteSize(self.image_size.0 * 2))
+    }
+}
+
+/// Measures and prints.
+pub async fn run(arguments: TrainArguments) -> Result<()> {
+    arguments.check()?;
+    let gateway = BenchedGateway::find(&arguments.gateway)?;
+    let images = arguments.images as usize;
+    let set = DataSet::new(arguments.seed, images, arguments.image_size, arguments.shard_size);
+    let bench = Bench { arguments: &arguments, gateway: &gateway, set: Arc::new(set) };
+    let ways = bench.ways().await?;
+    let stored = store::store(&bench.set, &gateway.bucket().await?).await;
+    let stored = stored.with_context(|| format!("cannot store the data set at {}", gateway.http))?;
+    let mut rows = Vec::new();
+    for load in Load::ALL.into_iter().filter(|load| arguments.is_wanted(*load)) {
+        for (way, transport) in &ways {
+            let row = bench.measure(load, way, transport).await;
+            let at = way.as_ref().map_or_else(|| gateway.http.clone(), Endpoint::to_string);
+            let row = row.with_context(|| format!("{} at {at}", load.name()))?;
+            eprintln!("{} over {}: {} in {:.1} s", load.name(), row.over, row.operations, row.cost.seconds);
+            rows.push(row);
+        }
+    }
+    report::print(&rows, &gateway.processes);
+    if let Some(path) = &arguments.json {
+        let rows: Vec<Value> = rows.iter().map(report::as_json).collect();
+        let document = json!({ "endpoint": gateway.http, "stored_objects": stored, "rows": rows });
+        std::fs::write(path, serde_json::to_vec_pretty(&document)?)
+            .with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    Ok(())
+}
+
+struct Bench<'a> {
+    arguments: &'a TrainArguments,
+    gateway: &'a BenchedGateway,
+    set: Arc<DataSet>,
+}
+
+impl Bench<'_> {
+    /// HTTP, and of the transports every one that was named, or else the first that can be had: what a client takes.
+    async fn ways(&self) -> Result<Vec<(Way, Transport)>> {
+        let workers = usize::from(self.arguments.workers.max(self.arguments.ranks));
+        let mut ways = vec![(None, self.connect(&None, workers).await?)];
+        let are_named = !self.arguments.gateway.fabric.is_empty();
+        for endpoint in &self.gateway.rdma {
+            let way = Some(endpoint.clone());
+            match self.connect(&way, workers).await {
+                Ok(transport) => ways.push((way, transport)),
+                Err(error) if are_named => return Err(error),
+                Err(error) => eprintln!("{endpoint} is left out: {error:#}"),
+            }
+            if !are_named && ways.len() > 1 {
+                break;
+            }
+        }
+        match self.gateway.rdma.is_empty() || ways.len() > 1 {
+            true => Ok(ways),
+            false => bail!("the gateway cannot be reached over RDMA"),
+        }
+    }
+
+    async fn connect(&self, way: &Way, workers: usize) -> Result<Transport> {
+        let Some(endpoint) = way else { return Ok(Transport::http(self.gateway.bucket().await?)) };
+        let memory = (workers, self.arguments.buffer().as_usize());
+        Transport::native(self.gateway, endpoint, memory, WireEncryption::Auto)
+            .await
+            .with_context(|| format!("cannot connect to {endpoint}"))
+    }
+
+    async fn measure(&self, load: Load, way: &Way, transport: &Transport) -> Result<Row> {
+        match load {
+            Load::Images | Load::Shards => self.epochs(load, transport).await,
+            Load::Save => self.checkpoint(load, Direction::Save, transport).await,
+            Load::Resume => self.checkpoint(load, Direction::Resume, transport).await,
+            Load::Tenants => self.tenants(way, transport).await,
+        }
+    }
+
+    async fn epochs(&self, load: Load, transport: &Transport) -> Result<Row> {
+        let arguments = self.arguments;
+        let (epochs, batch, step) =
+            (usize::from(arguments.epochs), arguments.batch as usize, arguments.step.0);
+        let course = Course { epochs, batch, step };
+        let workers = usize::from(arguments.workers);
+        let objects = match load {
+            Load::Images => course.shuffled(&self.set, workers),
+            _ => course.in_order(&self.set, workers),
+        };
+        let workers = transport.ways(workers).into_iter().zip(objects).collect();
+        let before = self.cache_hits().await?;
+        let training = loader::train(&self.set, course, workers);
+        let (trained, cost) = Cost::of(&self.gateway.processes, training).await?;
+        let after = self.cache_hits().await?;
+        let hits = before.zip(after).map(|(before, after)| after.saturating_sub(before));
+        Ok(Row {
+            load,
+            over: transport.name.clone(),
+            operations: trained.images,
+            bytes: trained.tally.bytes,
+            latency: trained.tally,
+            cost,
+            gpu_idle: (step > Duration::ZERO).then_some(trained.gpu_idle),
+            cache_hits: hits.filter(|_| load == Load::Images),
+            tenants: Vec::new(),
+        })
+    }
+
+    async fn checkpoint(&self, load: Load, direction: Direction, transport: &Transport) -> Result<Row> {
+        let workers = transport.ways(usize::from(self.arguments.ranks));
+        let checkpoint = self.checkpoint_at("checkpoint");
+        let working = checkpoint.all_ranks(direction, workers);
+        let (tally, cost) = Cost::of(&self.gateway.processes, working).await?;
+        Ok(Row {
+            load,
+            over: transport.name.clone(),
+            operations: tally.requests(),
+            bytes: tally.bytes,
+            latency: tally,
+            cost,
+            gpu_idle: None,
+            cache_hits: None,
+            tenants: Vec::new(),
+        })
+    }
+
+    async fn tenants(&self, way: &Way, transport: &Transport) -> Result<Row> {
+        let mut transports = Vec::new();
+        for _ in 0..self.arguments.tenants {
+            transports.push(self.connect(way, tenants::WORKERS).await?);
+        }
+        let checkpoint = self.checkpoint_at("tenants");
+        let duration = Duration::from_secs(self.arguments.seconds.max(1));
+        let working = tenants::run(&self.set, &checkpoint, &transports, duration);
+        let (tenants, cost) = Cost::of(&self.gateway.processes, working).await?;
+        let mut all = Tally::new()?;
+        for tenant in &tenants {
+            all.add(&tenant.images)?;
+            all.add(&tenant.others)?;
+        }
+        let slowest = tenants.iter().map(|tenant| &tenant.images);
+        let slowest = slowest.max_by(|one, other| one.quantile_ms(0.99).total_cmp(&other.quantile_ms(0.99)));
+        Ok(Row {
+            load: Load::Tenants,
+            over: transport.name.clone(),
+            operations: all.requests(),
+            bytes: all.bytes,
+            latency: slowest.context("there is no tenant")?.clone(),
+            cost,
+            gpu_idle: None,
+            cache_hits: None,
+            tenants,
+        })
+    }
+
+    fn checkpoint_at(&self, name: &str) -> Checkpoint {
+        let (bytes, part_bytes) = (self.arguments.checkpoint.0, self.arguments.part.0);
+        Checkpoint { prefix: format!("train/{name}/"), bytes, part_bytes }
+    }
+
+    /// What the gateways have counted, where that can be seen.
+    async fn cache_hits(&self) -> Result<Option<u64>> {
+        Ok(self.gateway.counters().await?.get("cache_hits").copied())
+    }
+}

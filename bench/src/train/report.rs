@@ -1,0 +1,128 @@
+//! The table of `tenfour bench train`, and its JSON.
+
+use super::Load;
+use super::tally::Tally;
+use super::tenants::Tenant;
+use crate::cost::Cost;
+use crate::processes::Processes;
+use serde_json::{Value, json};
+use std::time::Duration;
+use tenfour_daemon::table;
+
+/// One line of the table.
+pub(super) struct Row {
+    pub(super) load: Load,
+    /// What carried it.
+    pub(super) over: String,
+    /// Images of epochs; requests of everything else.
+    pub(super) operations: u64,
+    /// Of all requests; of tenants, the images of the one that waited the longest for them.
+    pub(super) latency: Tally,
+    pub(super) bytes: u64,
+    pub(super) cost: Cost,
+    /// Of epochs, where the GPU takes any time.
+    pub(super) gpu_idle: Option<Duration>,
+    /// GETs of images whose bytes the gateways had in memory, where that can be seen.
+    pub(super) cache_hits: Option<u64>,
+    pub(super) tenants: Vec<Tenant>,
+}
+
+impl Row {
+    fn per_second(&self) -> f64 {
+        self.operations as f64 / self.cost.seconds
+    }
+
+    fn mb_per_s(&self) -> f64 {
+        self.bytes as f64 / 1e6 / self.cost.seconds
+    }
+
+    /// Milliseconds for each operation.
+    fn each_ms(&self, seconds: f64) -> f64 {
+        seconds * 1e3 / self.operations.max(1) as f64
+    }
+
+    fn gpu_idle_percent(&self) -> Option<f64> {
+        Some(self.gpu_idle?.as_secs_f64() * 100.0 / self.cost.seconds)
+    }
+
+    fn cached_percent(&self) -> Option<f64> {
+        Some(self.cache_hits? as f64 * 100.0 / self.operations.max(1) as f64)
+    }
+}
+
+pub(super) fn print(rows: &[Row], processes: &Processes) {
+    let mut header = vec![
+        "load",
+        "over",
+        "operations",
+        "s",
+        "per s",
+        "MB/s",
+        "GPU idle %",
+        "p50 ms",
+        "p99 ms",
+        "cached %",
+        "CPU ms: client",
+    ];
+    if !processes.is_empty() {
+        header.extend(["servers", "by role"]);
+    }
+    let optional = |percent: Option<f64>| percent.map_or("-".to_owned(), |percent| format!("{percent:.0}"));
+    let line = |row: &Row| {
+        let mut cells = vec![
+            row.load.name().to_owned(),
+            row.over.clone(),
+            row.operations.to_string(),
+            format!("{:.1}", row.cost.seconds),
+            format!("{:.0}", row.per_second()),
+            format!("{:.1}", row.mb_per_s()),
+            optional(row.gpu_idle_percent()),
+            format!("{:.2}", row.latency.quantile_ms(0.5)),
+            format!("{:.2}", row.latency.quantile_ms(0.99)),
+            optional(row.cached_percent()),
+            format!("{:.3}", row.each_ms(row.cost.client_seconds)),
+        ];
+        if !processes.is_empty() {
+            let by_role = row.cost.servers.iter();
+            let by_role = by_role.map(|(role, seconds)| format!("{role} {:.3}", row.each_ms(*seconds)));
+            cells.push(format!("{:.3}", row.each_ms(row.cost.servers_seconds())));
+            cells.push(by_role.collect::<Vec<_>>().join(", "));
+        }
+        cells
+    };
+    table::print(&header, &rows.iter().map(line).collect::<Vec<_>>());
+    println!(
+        "\n  operations: images of an epoch; parts that are saved, and ranges that are read back, of a checkpoint; all requests of tenants.\n  \
+         p50, p99: of one request; of tenants, a GET of an image by the tenant whose p99 is the highest. CPU: for each operation."
+    );
+}
+
+pub(super) fn as_json(row: &Row) -> Value {
+    let tenant = |tenant: &Tenant| {
+        json!({
+            "images": tenant.images.requests(),
+            "other_requests": tenant.others.requests(),
+            "bytes": tenant.images.bytes + tenant.others.bytes,
+            "p50_ms": tenant.images.quantile_ms(0.5),
+            "p99_ms": tenant.images.quantile_ms(0.99),
+        })
+    };
+    json!({
+        "load": row.load.name(),
+        "over": row.over,
+        "operations": row.operations,
+        "bytes": row.bytes,
+        "seconds": row.cost.seconds,
+        "operations_per_second": row.per_second(),
+        "mb_per_s": row.mb_per_s(),
+        "gpu_idle_percent": row.gpu_idle_percent(),
+        "requests": row.latency.requests(),
+        "p50_ms": row.latency.quantile_ms(0.5),
+        "p99_ms": row.latency.quantile_ms(0.99),
+        "cached_percent": row.cached_percent(),
+        "client_cpu_ms_per_operation": row.each_ms(row.cost.client_seconds),
+        "server_cpu_ms_per_operation": row.each_ms(row.cost.servers_seconds()),
+        "cpu_seconds_by_role": row.cost.servers,
+        "tenants": row.tenants.iter().map(tenant).collect::<Vec<_>>(),
+    })
+}

@@ -1,0 +1,125 @@
+//! The data set that is trained on: images whose sizes and bytes follow from a seed, each as an object, and all of them again in shards.
+
+use super::shard::{Member, member_bytes, shard_bytes};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use std::ops::Range;
+use tenfour_client::Pattern;
+use tenfour_report::units::ByteSize;
+
+/// An object of the data set, by its number.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Object {
+    Image(usize),
+    Shard(usize),
+}
+
+/// The data set. Its keys say all that its bytes follow from, so that what is there is what is expected.
+pub(super) struct DataSet {
+    seed: u64,
+    prefix: String,
+    image_bytes: Vec<u64>,
+    /// Which images each shard has.
+    shards: Vec<Range<usize>>,
+}
+
+impl DataSet {
+    /// Images of `image` on average, from half of that to half more, in shards of about `shard`.
+    pub(super) fn new(seed: u64, images: usize, image: ByteSize, shard: ByteSize) -> Self {
+        let mut random = StdRng::seed_from_u64(seed);
+        let (least, most) = ((image.0 / 2).max(1), image.0 + image.0 / 2);
+        let image_bytes: Vec<u64> = (0..images).map(|_| random.random_range(least..=most)).collect();
+        let shards = split(&image_bytes, shard.0);
+        Self { seed, prefix: format!("train/{seed}-{}/", image.0), image_bytes, shards }
+    }
+
+    /// What all keys begin with.
+    pub(super) fn prefix(&self) -> &str {
+        &self.prefix
+    }
+
+    pub(super) fn images(&self) -> impl Iterator<Item = Object> {
+        (0..self.image_bytes.len()).map(Object::Image)
+    }
+
+    pub(super) fn shards(&self) -> impl Iterator<Item = Object> {
+        (0..self.shards.len()).map(Object::Shard)
+    }
+
+    pub(super) fn key(&self, object: Object) -> String {
+        let prefix = &self.prefix;
+        match object {
+            Object::Image(number) => format!("{prefix}images/{number:08}"),
+            Object::Shard(number) => {
+                let (images, shards) = (self.image_bytes.len(), self.shards.len());
+                format!("{prefix}shards/{images}-in-{shards}/{number:05}.tar")
+            }
+        }
+    }
+
+    pub(super) fn bytes(&self, object: Object) -> u64 {
+        match object {
+            Object::Image(number) => self.image(number).len(),
+            Object::Shard(number) => {
+                let members = self.shards.get(number).cloned().unwrap_or_default();
+                shard_bytes(members.map(|number| member_bytes(self.image(number).len())).sum())
+            }
+        }
+    }
+
+    /// The content of an image.
+    pub(super) fn image(&self, number: usize) -> Pattern {
+        let bytes = self.image_bytes.get(number).copied().unwrap_or(0);
+        Pattern::new(self.seed.rotate_left(32) ^ number as u64, bytes)
+    }
+
+    /// The content of a shard.
+    pub(super) fn members(&self, shard: usize) -> Vec<Member> {
+        let images = self.shards.get(shard).cloned().unwrap_or_default();
+        images.map(|number| Member { name: format!("{number:08}"), content: self.image(number) }).collect()
+    }
+}
+
+/// Cuts the images into shards that are as alike as whole images allow, and about as long as wanted.
+fn split(image_bytes: &[u64], shard: u64) -> Vec<Range<usize>> {
+    let whole: u64 = image_bytes.iter().copied().map(member_bytes).sum();
+    let count = (whole.saturating_add(shard / 2) / shard.max(1)).max(1);
+    let mut shards = Vec::new();
+    let (mut first, mut bytes) = (0, 0);
+    for (number, image) in image_bytes.iter().enumerate() {
+        bytes += member_bytes(*image);
+        // The end of this shard's part of the whole.
+        let end = u128::from(whole) * (shards.len() as u128 + 1) / u128::from(count);
+        if u128::from(bytes) >= end {
+            shards.push(first..number + 1);
+            first = number + 1;
+        }
+    }
+    shards
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_seed_makes_the_same_images_and_more_of_them_begin_alike() {
+        let set = |seed, images| DataSet::new(seed, images, ByteSize(1000), ByteSize(10_000));
+        assert_eq!(set(1, 50).image_bytes, set(1, 100).image_bytes[..50]);
+        assert_ne!(set(1, 50).image_bytes, set(2, 50).image_bytes);
+        assert!(set(1, 100).image_bytes.iter().all(|bytes| (500..=1500).contains(bytes)));
+    }
+
+    #[test]
+    fn every_image_is_in_one_shard_and_shards_are_alike() {
+        let set = DataSet::new(1, 1000, ByteSize(100 << 10), ByteSize(10 << 20));
+        let images: Vec<usize> = set.shards.iter().cloned().flatten().collect();
+        assert_eq!(images, (0..1000).collect::<Vec<_>>());
+        for shard in set.shards() {
+            let mib = set.bytes(shard) >> 20;
+            assert!((9..=11).contains(&mib), "{} has {mib} MiB", set.key(shard));
+        }
+        let number = |shard: u64| split(&[100, 90_000, 100], shard).len();
+        assert_eq!((number(1), number(u64::MAX), number(0)), (3, 1, 3));
+    }
+}

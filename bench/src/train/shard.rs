@@ -1,0 +1,140 @@
+//! A shard: images one after the other in a tar file, made as a whole and compared as it comes in.
+
+use anyhow::{Result, ensure};
+use std::collections::VecDeque;
+use tenfour_client::Pattern;
+use tenfour_daemon::tar::{BLOCK_BYTES, header};
+
+const BLOCK: u64 = BLOCK_BYTES as u64;
+/// What ends a tar file, bytes.
+const END_BYTES: u64 = 2 * BLOCK;
+
+/// An image in a shard.
+#[derive(Clone, Debug)]
+pub(super) struct Member {
+    pub(super) name: String,
+    pub(super) content: Pattern,
+}
+
+/// What an image of so many bytes takes in a shard: its header, itself, and zeros up to a whole block.
+pub(super) fn member_bytes(image_bytes: u64) -> u64 {
+    BLOCK + image_bytes.next_multiple_of(BLOCK)
+}
+
+/// How long a shard is whose members take so many bytes.
+pub(super) fn shard_bytes(members_bytes: u64) -> u64 {
+    members_bytes + END_BYTES
+}
+
+/// A whole shard.
+pub(super) fn shard(members: &[Member]) -> Result<Vec<u8>> {
+    let members_bytes = members.iter().map(|member| member_bytes(member.content.len())).sum();
+    let mut shard = vec![0; usize::try_from(shard_bytes(members_bytes))?];
+    let mut rest = shard.as_mut_slice();
+    for Member { name, content } in members {
+        let (member, later) = rest.split_at_mut(usize::try_from(member_bytes(content.len()))?);
+        let (head, body) = member.split_at_mut(BLOCK_BYTES);
+        head.copy_from_slice(&header(name, usize::try_from(content.len())?, 0)?);
+        content.copy_to(body);
+        rest = later;
+    }
+    Ok(shard)
+}
+
+/// Compares a shard with what was stored, piece by piece.
+pub(super) struct Comparison {
+    /// Those that are not complete yet.
+    members: VecDeque<Member>,
+    /// How much of the first one has come, bytes.
+    position: u64,
+}
+
+impl Comparison {
+    pub(super) fn new(members: Vec<Member>) -> Self {
+        Self { members: members.into(), position: 0 }
+    }
+
+    /// Takes the bytes that come next; returns how many images are complete with them.
+    pub(super) fn take(&mut self, mut piece: &[u8]) -> Result<u64> {
+        let mut complete = 0;
+        while !piece.is_empty() {
+            let Some(Member { name, content }) = self.members.front() else {
+                ensure!(is_zero(piece), "what follows the last image is not the end of a tar file");
+                return Ok(complete);
+            };
+            let whole = member_bytes(content.len());
+            let end = match self.position {
+                ..BLOCK => BLOCK,
+                position if position < BLOCK + content.len() => BLOCK + content.len(),
+                _ => whole,
+            };
+            let (now, later) = piece.split_at(usize::try_from(end - self.position)?.min(piece.len()));
+            let is_right = match self.position {
+                ..BLOCK => {
+                    let header = header(name, usize::try_from(content.len())?, 0)?;
+                    header.get(usize::try_from(self.position)?..).is_some_and(|rest| rest.starts_with(now))
+                }
+                position if position < BLOCK + content.len() => content.matches(position - BLOCK, now),
+                _ => is_zero(now),
+            };
+            ensure!(is_right, "{name} is not what was stored");
+            self.position += now.len() as u64;
+            if self.position == whole {
+                (self.position, complete) = (0, complete + 1);
+                self.members.pop_front();
+            }
+            piece = later;
+        }
+        Ok(complete)
+    }
+}
+
+fn is_zero(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| *byte == 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn members() -> Vec<Member> {
+        let sizes = [1, 512, 513, 70_000];
+        let member =
+            |(number, bytes)| Member { name: format!("{number}"), content: Pattern::new(number, bytes) };
+        (7..).zip(sizes).map(member).collect()
+    }
+
+    #[test]
+    fn tar_reads_a_shard() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("shard.tar");
+        std::fs::write(&path, shard(&members()).unwrap()).unwrap();
+        let status =
+            std::process::Command::new("tar").arg("-xf").arg(&path).arg("-C").arg(folder.path()).status();
+        assert!(status.unwrap().success());
+        for Member { name, content } in members() {
+            assert!(std::fs::read(folder.path().join(name)).unwrap() == content.to_bytes());
+        }
+    }
+
+    #[test]
+    fn a_shard_is_compared_in_pieces_of_any_length() {
+        let shard = shard(&members()).unwrap();
+        for length in [1, 511, 512, 4096, shard.len()] {
+            let mut comparison = Comparison::new(members());
+            let complete = shard.chunks(length).map(|piece| comparison.take(piece).unwrap());
+            assert_eq!(complete.sum::<u64>(), 4, "{length}");
+        }
+    }
+
+    #[test]
+    fn a_wrong_byte_is_found_wherever_it_is() {
+        let shard = shard(&members()).unwrap();
+        // In a header, an image, the zeros after it, and the end.
+        for at in [0, 512, 600, shard.len() - 1] {
+            let mut damaged = shard.clone();
+            damaged[at] ^= 1;
+            assert!(Comparison::new(members()).take(&damaged).is_err(), "{at}");
+        }
+    }
+}

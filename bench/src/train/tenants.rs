@@ -1,0 +1,99 @@
+//! Several tenants at once: each has connections and checkpoints of its own, and all do the same mix, so that their latencies can be compared.
+
+use super::checkpoint::Checkpoint;
+use super::read::Reading;
+use super::set::{DataSet, Object};
+use super::tally::Tally;
+use crate::transport::{Transport, Worker};
+use anyhow::Result;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::task::JoinSet;
+
+/// What each worker of a tenant does until the time is up.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Job {
+    /// Reads images, one at a time.
+    Images,
+    /// Reads shards.
+    Shards,
+    /// Saves checkpoints, and reads each back.
+    Checkpoints,
+}
+
+/// The workers of each tenant.
+const JOBS: [Job; 4] = [Job::Images, Job::Images, Job::Shards, Job::Checkpoints];
+/// How many there are.
+pub(super) const WORKERS: usize = JOBS.len();
+
+/// What a tenant got done.
+pub(super) struct Tenant {
+    pub(super) images: Tally,
+    /// Ranges of shards, and parts of checkpoints.
+    pub(super) others: Tally,
+}
+
+/// Has a tenant for each transport work for so long.
+pub(super) async fn run(
+    set: &Arc<DataSet>,
+    checkpoint: &Checkpoint,
+    transports: &[Transport],
+    duration: Duration,
+) -> Result<Vec<Tenant>> {
+    let until = Instant::now() + duration;
+    let mut working = JoinSet::new();
+    let mut tenants = Vec::new();
+    for (number, transport) in (0..).zip(transports) {
+        tenants.push(Tenant { images: Tally::new()?, others: Tally::new()? });
+        for (job, worker) in JOBS.into_iter().zip(transport.ways(WORKERS)) {
+            let (set, checkpoint) = (set.clone(), checkpoint.clone());
+            working.spawn(async move {
+                let tally = match job {
+                    Job::Images => read(&set, set.images(), worker, until).await,
+                    Job::Shards => read(&set, set.shards(), worker, until).await,
+                    Job::Checkpoints => save_and_resume(&checkpoint, number, worker, until).await,
+                };
+                anyhow::Ok((number, job, tally?))
+            });
+        }
+    }
+    while let Some(done) = working.join_next().await {
+        let (number, job, tally) = done??;
+        let Some(tenant) = tenants.get_mut(usize::from(number)) else { continue };
+        let sum = if job == Job::Images { &mut tenant.images } else { &mut tenant.others };
+        sum.add(&tally)?;
+    }
+    Ok(tenants)
+}
+
+/// Reads any of these, again and again.
+async fn read(
+    set: &DataSet,
+    objects: impl Iterator<Item = Object>,
+    mut worker: Worker,
+    until: Instant,
+) -> Result<Tally> {
+    let objects: Vec<Object> = objects.collect();
+    let mut tally = Tally::new()?;
+    while Instant::now() < until
+        && let Some(object) = objects.get(rand::random_range(0..objects.len()))
+    {
+        let mut reading = Reading::begin(set, *object);
+        while reading.next(&mut worker, &mut tally).await?.is_some() && Instant::now() < until {}
+    }
+    Ok(tally)
+}
+
+async fn save_and_resume(
+    checkpoint: &Checkpoint,
+    tenant: u16,
+    mut worker: Worker,
+    until: Instant,
+) -> Result<Tally> {
+    let mut tally = Tally::new()?;
+    while Instant::now() < until {
+        let saved = checkpoint.save(tenant, Some(until), &mut worker, &mut tally).await?;
+        checkpoint.resume(tenant, saved, Some(until), &mut worker, &mut tally).await?;
+    }
+    Ok(tally)
+}

@@ -1,0 +1,82 @@
+//! `tenfour bench versions`: what versions cost a key's GET and PUT, and the listings of a bucket whose keys have several.
+
+use super::{Endpoint, list};
+use anyhow::{Result, ensure};
+use std::time::{Duration, Instant};
+use tenfour_client::{Body, S3};
+use tenfour_daemon::table;
+
+/// Requests of each kind that are timed; the median is shown.
+const REPEATS: usize = 101;
+/// Keys of a page.
+const PAGE: usize = 1000;
+
+/// Options of `tenfour bench versions`.
+#[derive(clap::Args, Clone, Debug)]
+pub struct VersionsArguments {
+    #[command(flatten)]
+    endpoint: Endpoint,
+    /// Versions of the one key whose GET and PUT are timed.
+    #[arg(long, value_name = "COUNT", default_value_t = 1000)]
+    versions: u64,
+    /// Keys whose listings are timed.
+    #[arg(long, value_name = "COUNT", default_value_t = 1_000_000)]
+    keys: u64,
+    /// Versions of each of these.
+    #[arg(long, value_name = "COUNT", default_value_t = 3)]
+    versions_each: u64,
+    /// Requests in flight while the keys are stored.
+    #[arg(long, value_name = "COUNT", default_value_t = 64)]
+    concurrency: u64,
+}
+
+/// Stores the versions and times what becomes of them.
+pub async fn run(arguments: VersionsArguments) -> Result<()> {
+    let client = arguments.endpoint.client().await?;
+    client.enable_versioning().await?;
+    let (few, many) = (format!("versions/one/{}", rand::random::<u32>()), "versions/many");
+    let mut rows = vec![one_key(&client, &few, 1).await?];
+    rows.push(one_key(&client, many, arguments.versions).await?);
+    table::print(&["versions of the key", "GET: ms", "PUT: ms"], &rows);
+
+    for _ in 0..arguments.versions_each {
+        list::store(&client, 0, arguments.keys, 1, arguments.concurrency.max(1)).await?;
+    }
+    let (mut current, mut all) = (Vec::new(), Vec::new());
+    for _ in 0..REPEATS {
+        let began = Instant::now();
+        let listed = client.list(list::PREFIX, None, None).await?.objects.len();
+        current.push(began.elapsed());
+        ensure!(listed == PAGE.min(arguments.keys as usize), "a page of {listed} keys");
+        let began = Instant::now();
+        let listed = client.list_versions(list::PREFIX).await?;
+        all.push(began.elapsed());
+        ensure!(listed >= PAGE.min(arguments.keys as usize), "a page of {listed} versions");
+    }
+    let keys = format!("{} × {}", arguments.keys, arguments.versions_each);
+    let row = vec![keys, list::median(&mut current), list::median(&mut all)];
+    table::print(
+        &["keys × versions", "one page of 1,000 keys: ms", "one page of 1,000 versions: ms"],
+        &[row],
+    );
+    Ok(())
+}
+
+/// GET and PUT of a key that has so many versions.
+async fn one_key(client: &S3, key: &str, versions: u64) -> Result<Vec<String>> {
+    for _ in 0..versions {
+        client.put(key, Body::empty()).await?;
+    }
+    let (mut gets, mut puts) = (Vec::<Duration>::new(), Vec::new());
+    for _ in 0..REPEATS {
+        let began = Instant::now();
+        client.get_bytes(key, None).await?;
+        gets.push(began.elapsed());
+    }
+    for _ in 0..REPEATS {
+        let began = Instant::now();
+        client.put(key, Body::empty()).await?;
+        puts.push(began.elapsed());
+    }
+    Ok(vec![versions.to_string(), list::median(&mut gets), list::median(&mut puts)])
+}

@@ -1,0 +1,161 @@
+//! Key services: the `[[kms]]` of a gateway's file.
+
+use super::defaults;
+use anyhow::{Result, bail};
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
+use tenfour_gateway::keys::service::{EngineConfig, ServiceConfig, Services};
+use tenfour_report::units::Period;
+
+/// A file with nothing but key services, for `tenfour up`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KmsFile {
+    /// The services.
+    pub kms: Vec<KmsSection>,
+}
+
+/// One service: the transit engine of Vault or OpenBao, or an endpoint that speaks the API of AWS KMS.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KmsSection {
+    /// The URL of Vault or OpenBao.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vault: Option<String>,
+    /// Where its transit engine is mounted; `transit` by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mount: Option<String>,
+    /// Its namespace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
+    /// The file with its token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token_file: Option<PathBuf>,
+    /// The URL of an endpoint like AWS KMS.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub aws: Option<String>,
+    /// Its region.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub region: Option<String>,
+    /// The file with `access_key` and `secret_key` for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub credentials_file: Option<PathBuf>,
+    /// The profile in that file; `default`, or the only one, if not set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub profile: Option<String>,
+    /// Its keys, as requests name them; `*` for all that are not known otherwise.
+    pub keys: Vec<String>,
+    /// The one that wraps what names no key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub default_key: Option<String>,
+    /// Certificates that it may show, in PEM.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ca_file: Option<PathBuf>,
+    /// An attempt to ask it has so long.
+    #[serde(default = "defaults::kms_timeout")]
+    pub timeout: Period,
+    /// What it has unwrapped stays in memory for so long.
+    #[serde(default = "defaults::kms_cache")]
+    pub cache: Period,
+}
+
+impl KmsSection {
+    /// What it says; an error when it is no service, or two.
+    pub fn service(&self) -> Result<ServiceConfig> {
+        let (url, engine) = match self.clone() {
+            Self {
+                vault: Some(url),
+                token_file: Some(token_file),
+                mount,
+                namespace,
+                aws: None,
+                region: None,
+                credentials_file: None,
+                profile: None,
+                ..
+            } => {
+                let mount = mount.unwrap_or_else(|| "transit".to_owned());
+                (url, EngineConfig::Vault { mount, namespace, token_file })
+            }
+            Self {
+                aws: Some(url),
+                region: Some(region),
+                credentials_file: Some(credentials_file),
+                profile,
+                vault: None,
+                mount: None,
+                namespace: None,
+                token_file: None,
+                ..
+            } => (url, EngineConfig::Aws { region, credentials_file, profile }),
+            _ => bail!(
+                "kms: the service with the keys {:?} has either `vault` and `token_file` (and `mount`, `namespace`), or `aws`, `region` and \
+                 `credentials_file` (and `profile`)",
+                self.keys
+            ),
+        };
+        Ok(ServiceConfig {
+            url,
+            engine,
+            keys: self.keys.clone(),
+            default_key: self.default_key.clone(),
+            ca_file: self.ca_file.clone(),
+            timeout: self.timeout.0,
+            cached_for: self.cache.0,
+        })
+    }
+
+    fn files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
+        [&mut self.token_file, &mut self.credentials_file, &mut self.ca_file].into_iter().flatten()
+    }
+}
+
+/// The services of a file, checked, wherever the gateways look from.
+pub fn read_services(file: &Path) -> Result<Vec<KmsSection>> {
+    let mut sections = super::read::<KmsFile>(file)?.kms;
+    for path in sections.iter_mut().flat_map(KmsSection::files) {
+        *path = std::path::absolute(&*path)?;
+    }
+    services(&sections)?;
+    Ok(sections)
+}
+
+/// All of them, checked together.
+pub fn services(sections: &[KmsSection]) -> Result<Vec<ServiceConfig>> {
+    let services: Vec<_> = sections.iter().map(KmsSection::service).collect::<Result<_>>()?;
+    Services::new(&services)?;
+    Ok(services)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn checked(text: &str) -> Result<Vec<ServiceConfig>> {
+        services(&toml::from_str::<KmsFile>(text)?.kms)
+    }
+
+    #[test]
+    fn a_service_is_one_of_two_kinds_and_has_keys_of_its_own() {
+        let vault = "[[kms]]\nvault = \"http://127.0.0.1:8200\"\ntoken_file = \"t\"\nkeys = [\"a\", \"b\"]\n";
+        let aws = "[[kms]]\naws = \"http://127.0.0.1:1\"\nregion = \"r\"\ncredentials_file = \"c\"\nkeys = [\"*\"]\n";
+        let both = checked(&format!("{vault}default_key = \"a\"\n{aws}")).unwrap();
+        assert_eq!((both[0].timeout.as_secs(), both[0].cached_for.as_secs()), (5, 300));
+        assert!(matches!(&both[0].engine, EngineConfig::Vault { mount, .. } if mount == "transit"));
+        for (wrong, why) in [
+            ("[[kms]]\nkeys = [\"a\"]\n".to_owned(), "either `vault`"),
+            (format!("{vault}region = \"r\"\n"), "either `vault`"),
+            (format!("{aws}mount = \"m\"\n"), "either `vault`"),
+            (vault.replace("http:", "ftp:"), "no URL"),
+            (vault.replace("[\"a\", \"b\"]", "[]"), "name the `keys`"),
+            (format!("{vault}{vault}"), "two services have the key \"a\""),
+            (format!("{vault}default_key = \"c\"\n"), "not among the `keys`"),
+            (format!("{vault}default_key = \"a\"\n{aws}default_key = \"d\"\n"), "two services"),
+            (format!("{vault}mount = \"a b\"\n"), "`mount`"),
+            (format!("{vault}ca_file = \"/nowhere/ca.pem\"\n"), "/nowhere/ca.pem"),
+        ] {
+            let error = checked(&wrong).unwrap_err().to_string();
+            assert!(error.starts_with("kms: ") && error.contains(why), "{wrong}: {error}");
+        }
+    }
+}

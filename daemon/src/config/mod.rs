@@ -1,0 +1,148 @@
+//! TOML files: those of single processes, and the plan of a cluster on one machine.
+//!
+//! Every option of a process is documented in docs/operations/configuration.md, and an unknown one is an error.
+
+mod audit;
+pub mod defaults;
+mod events;
+mod identity_providers;
+mod kms;
+mod known_replicas;
+mod master_key;
+mod plan;
+mod process;
+mod proxies;
+mod shared;
+mod sign_in;
+mod traces;
+
+pub use audit::AuditSection;
+pub use events::{EventsFile, EventsSection};
+pub use identity_providers::{IdentityProviderSection, identity_providers};
+pub use kms::{KmsSection, read_services, services};
+pub use known_replicas::{known_replicas, note_replicas};
+pub use master_key::{GatewayKeys, are_in_environment, gateway_keys, master_keys};
+pub use plan::Plan;
+pub use process::{GatewayFile, LogOptions, MetaFile, NodeFile, TargetSection};
+pub use proxies::ProxiesSection;
+pub use shared::{
+    Host, NoFile, NotHere, ProcessFile, SHARED_FILE, Shared, expanded, file_of, own_name,
+    read_cluster_section, read_part, read_table,
+};
+pub use sign_in::SignInSection;
+pub use traces::TracingSection;
+
+use crate::files::write_private_text;
+use anyhow::{Context, Result};
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer, Serialize};
+use std::path::{Path, PathBuf};
+use tenfour_rdma::{ClusterKey, SERVICE_LEVELS, TRAFFIC_CLASS, set_class_for_process};
+use tenfour_types::{ClusterId, HostPort, Level, TimeScale, WireEncryption};
+
+/// Which cluster, and how it is found.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ClusterSection {
+    /// 32 hexadecimal digits.
+    pub id: String,
+    /// A file with the cluster key, 64 hexadecimal digits; readable by its owner alone.
+    pub key_file: PathBuf,
+    /// The metadata replicas.
+    pub metadata: Vec<HostPort>,
+    /// Multiplies every deadline, timeout, hedge and heartbeat: above 1 on slow machines, the same for the whole cluster.
+    #[serde(default)]
+    pub timeout_scale: TimeScale,
+    /// The process speaks no newer level than this one, and so holds the cluster there while it is upgraded; the newest by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub level: Option<Level>,
+    /// `auto`, `always` or `never`: whether connections to other processes of the cluster over TCP are encrypted.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub wire_encryption: WireEncryption,
+    /// The traffic class of packets over RDMA devices: DSCP and ECN.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rdma_traffic_class: Option<u8>,
+    /// The service level on InfiniBand, 0 to 15.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "service_level")]
+    pub rdma_service_level: Option<u8>,
+}
+
+/// What an option is by default is not written down: older versions may not know it.
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+fn service_level<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u8>, D::Error> {
+    let level = u8::deserialize(from)?;
+    let text = format!("rdma_service_level = {level}: it is 0 to {}", SERVICE_LEVELS - 1);
+    if level < SERVICE_LEVELS { Ok(Some(level)) } else { Err(D::Error::custom(text)) }
+}
+
+impl ClusterSection {
+    /// Applies `timeout_scale`, `level`, `wire_encryption` and the class of RDMA's packets to this process.
+    pub fn set_for_process(&self) {
+        self.timeout_scale.set_for_process();
+        self.wire_encryption.set_for_process();
+        let class = self.rdma_traffic_class.unwrap_or(TRAFFIC_CLASS);
+        set_class_for_process(class, self.rdma_service_level.unwrap_or(0));
+        if let Some(level) = self.level {
+            level.hold_process();
+        }
+    }
+
+    /// The id.
+    pub fn cluster_id(&self) -> Result<ClusterId> {
+        let bytes = hex::decode(&self.id).ok().and_then(|bytes| bytes.try_into().ok());
+        bytes.map(ClusterId).with_context(|| format!("cluster.id {:?} is not 32 hexadecimal digits", self.id))
+    }
+
+    /// The key, from its file.
+    pub fn cluster_key(&self) -> Result<ClusterKey> {
+        let shown = self.key_file.display();
+        let text = std::fs::read_to_string(&self.key_file)
+            .with_context(|| format!("cannot read the cluster key {shown}"))?;
+        ClusterKey::from_hex(without_mark(&text).trim())
+            .ok()
+            .with_context(|| format!("{shown} is not a cluster key (64 hexadecimal digits)"))
+    }
+}
+
+/// What every process's file has.
+#[derive(Clone, Debug, Deserialize)]
+pub struct AnyFile {
+    /// Which cluster.
+    pub cluster: ClusterSection,
+}
+
+/// A user's keys, as `credentials` holds them.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Credentials {
+    /// The access key.
+    pub access_key: String,
+    /// The secret key.
+    pub secret_key: String,
+}
+
+impl std::fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Credentials").field("access_key", &self.access_key).finish_non_exhaustive()
+    }
+}
+
+/// Reads a TOML file; errors name its path and line.
+pub fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
+    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    toml::from_str(without_mark(&text))
+        .with_context(|| format!("{} is not a valid configuration", path.display()))
+}
+
+/// Some editors begin a file with a byte order mark.
+fn without_mark(text: &str) -> &str {
+    text.trim_start_matches('\u{feff}')
+}
+
+/// Writes a TOML file that only its owner may read, whole or not at all.
+pub fn write_private<T: Serialize>(path: &Path, value: &T) -> Result<()> {
+    write_private_text(path, &toml::to_string_pretty(value)?)
+}

@@ -1,0 +1,15 @@
+//! The error by which a command sets its exit status without printing anything more.
+
+use std::fmt;
+
+/// The check failed, and has said why on standard output, where monitoring systems read.
+#[derive(Debug)]
+pub struct CheckFailed;
+
+impl fmt::Display for CheckFailed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the check failed")
+    }
+}
+
+impl std::error::Error for CheckFailed {}

@@ -1,0 +1,140 @@
+//! `tenfour exporter`: the state of the cluster, and what gateways have counted, for Prometheus.
+//!
+//! One of them is enough for a cluster, on any machine that reaches the metadata replicas: nodes tell those how they are. What a gateway has counted is
+//! shown on its own machine only, to its owner. Nothing is kept between two scrapes, so several exporters do no harm.
+
+use crate::config::{self, ClusterSection, GatewayFile};
+use crate::connect::{ClusterArguments, connect};
+use crate::hosts::parse_to_listen;
+use crate::local::layout::counter_sockets;
+use crate::metrics::{self, Page};
+use crate::process::shutdown_signal;
+use crate::report::counters;
+use anyhow::{Context, Result};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+use tenfour_metadata_client::Metadata;
+use tenfour_report::lifecycle::Lifecycle;
+use tenfour_report::model::{Budget, Health};
+use tenfour_report::{backups, usage};
+use tokio::net::TcpListener;
+use tokio::sync::OnceCell;
+use tokio::time::timeout;
+
+/// Metadata has so long to answer a scrape; Prometheus waits for ten seconds unless it is told otherwise.
+const ANSWER_WITHIN: Duration = Duration::from_secs(8);
+/// Timeout of each step of a scrape: waiting for heartbeats, and scanning for misplaced shards. Not scaled, since Prometheus's timeout is not.
+const STEP_WITHIN: Duration = Duration::from_secs(3);
+/// And for what buckets hold.
+const BUCKETS_WITHIN: Duration = Duration::from_millis(500);
+
+/// Options of `tenfour exporter`.
+#[derive(clap::Args, Clone, Debug)]
+pub struct ExporterArguments {
+    #[command(flatten)]
+    which: ClusterArguments,
+    /// Where metrics are served, at /metrics: to everybody who reaches this address.
+    #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:9014", value_parser = parse_to_listen)]
+    listen: SocketAddr,
+    /// Show what each bucket holds, as long as there are no more buckets than this; 0: never.
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    buckets: usize,
+}
+
+/// Whom a scrape asks.
+struct Exporter {
+    which: ClusterArguments,
+    section: ClusterSection,
+    metadata: OnceCell<Metadata>,
+    buckets_max: usize,
+}
+
+/// Serves until it is asked to end.
+pub async fn run(arguments: ExporterArguments) -> Result<()> {
+    let ExporterArguments { which, listen, buckets: buckets_max } = arguments;
+    let section = which.section()?;
+    let exporter = Exporter { which, section, metadata: OnceCell::new(), buckets_max };
+    let listener = TcpListener::bind(listen)
+        .await
+        .with_context(|| format!("cannot listen at {listen}; choose another address with --listen"))?;
+    println!("metrics for Prometheus: http://{}/metrics", listener.local_addr()?);
+    tokio::select! {
+        ended = shutdown_signal(false) => ended,
+        () = metrics::serve(&listener, async || exporter.page().await) => Ok(()),
+    }
+}
+
+impl Exporter {
+    /// Everything, as it is now. Without an answer from metadata there is what gateways have counted, and that metadata is away.
+    async fn page(&self) -> Page {
+        let mut page = Page::default();
+        let told = timeout(ANSWER_WITHIN, self.ask(&mut page)).await;
+        let told = told.unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {ANSWER_WITHIN:?}")));
+        if let Err(error) = &told {
+            tracing::warn!("metadata does not tell how the cluster is: {error:#}");
+        }
+        page.metadata_answers(told.is_ok());
+        match gateway_sockets(&self.which) {
+            Ok(sockets) => {
+                page.gateways(&counters::by_socket(&sockets).await);
+                page.requests(&counters::figures(&sockets).await);
+            }
+            Err(error) => tracing::warn!("no gateway shows what it has counted: {error:#}"),
+        }
+        page
+    }
+
+    async fn ask(&self, page: &mut Page) -> Result<()> {
+        let metadata = self.metadata.get_or_try_init(|| connect(&self.section)).await?;
+        // A replica that is gone holds up each of these for as long: all at once.
+        let budget = Budget {
+            responses: STEP_WITHIN,
+            misplaced_stripes: STEP_WITHIN,
+            all_stripes: Duration::ZERO,
+            ..Budget::polling()
+        };
+        let (health, waits, figures, backups, lifecycle) = tokio::join!(
+            Health::collect(metadata, budget),
+            metadata.flush_waits(),
+            metadata.figures(),
+            backups::of(metadata),
+            Lifecycle::of(metadata),
+        );
+        let health = health?;
+        // The last await: a timeout after `page.health` would add a second health state.
+        self.buckets(metadata, page).await;
+        page.health(&health);
+        page.backups(&backups);
+        page.lifecycle(&lifecycle);
+        page.flushes(&waits);
+        page.replicas(&figures);
+        Ok(())
+    }
+
+    /// Nothing while that is not known, or where there are too many.
+    async fn buckets(&self, metadata: &Metadata, page: &mut Page) {
+        let config = metadata.config();
+        if (1..=self.buckets_max).contains(&config.buckets.len())
+            && let Ok(Ok(Some(buckets))) =
+                timeout(BUCKETS_WITHIN, usage::of_buckets(metadata, &config, None)).await
+        {
+            page.buckets(&buckets);
+        }
+    }
+}
+
+/// Where the gateways of this machine show what they have counted: those that `tenfour up` runs, or the one whose file was named.
+pub fn gateway_sockets(which: &ClusterArguments) -> Result<Vec<PathBuf>> {
+    let Some(file) = &which.config else { return counter_sockets(&which.data) };
+    // Any process's file will do for the rest.
+    let known = config::read_part::<GatewayFile>(file, None).ok();
+    Ok(known.and_then(|known| known.counters).into_iter().collect())
+}
+
+/// One look at everything, as a scrape would have it.
+pub async fn page_of(which: &ClusterArguments) -> Result<String> {
+    let section = which.section()?;
+    let exporter = Exporter { which: which.clone(), section, metadata: OnceCell::new(), buckets_max: 0 };
+    Ok(exporter.page().await.into_text())
+}

@@ -1,0 +1,76 @@
+//! Which tokens count. Nothing here is secret: a token follows from the cluster key and its id.
+
+use super::documents;
+use anyhow::Result;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use tenfour_metadata_client::api::Config;
+use tenfour_report::units::age;
+
+/// What the names of tokens begin with; the id follows.
+const TOKEN: &str = "join-token/";
+
+/// What a host can run.
+pub const ROLES: [&str; 3] = ["meta", "node", "gateway"];
+
+/// What is known of a token.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Token {
+    /// When it was made, milliseconds since 1970.
+    pub created_ms: u64,
+    /// Until when it counts.
+    pub until_ms: u64,
+    /// What the machines that join by it may run.
+    pub roles: Vec<String>,
+}
+
+/// All that were not revoked, by their ids.
+pub fn all(config: &Config) -> BTreeMap<u64, Token> {
+    let read = |(id, text)| Some((u64::from_str_radix(id, 16).ok()?, serde_json::from_str(text).ok()?));
+    documents(config, TOKEN).filter_map(read).collect()
+}
+
+/// The document of a token; `None` removes it.
+pub fn document(id: u64, token: Option<&Token>) -> Result<(String, Option<String>)> {
+    Ok((format!("{TOKEN}{id:016x}"), token.map(serde_json::to_string).transpose()?))
+}
+
+/// Whether a machine may join by a token and run this, and why not.
+pub fn check(config: &Config, id: u64, roles: &[String], now_ms: u64) -> Result<(), String> {
+    let another = "make another one with `tenfour admin token create`";
+    let Some(token) = all(config).remove(&id) else {
+        return Err(format!("the token was revoked, or expired long ago: {another}"));
+    };
+    if token.until_ms <= now_ms {
+        return Err(format!("the token expired {} ago: {another}", age(token.until_ms)));
+    }
+    match roles.iter().find(|role| !token.roles.contains(role)) {
+        Some(role) => Err(format!("the token is for {}, not for {role}: {another}", token.roles.join(", "))),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Arc;
+    use tenfour_metadata_client::api::cluster::Identities;
+
+    #[test]
+    fn a_token_counts_until_it_expires_and_for_its_roles() {
+        let token = Token { created_ms: 0, until_ms: 1000, roles: vec!["node".to_owned()] };
+        let mut identities = Identities::default();
+        let (name, text) = document(7, Some(&token)).unwrap();
+        identities.documents.insert(name, text.unwrap());
+        identities.documents.insert("key/s3".to_owned(), "{}".to_owned());
+        let config = Config { identities: Arc::new(identities), ..Config::default() };
+        assert_eq!(all(&config), BTreeMap::from([(7, token)]));
+        let check = |id, role: &str, now| check(&config, id, &[role.to_owned()], now);
+        assert_eq!(check(7, "node", 999), Ok(()));
+        for (id, role, now, why) in
+            [(8, "node", 0, "revoked"), (7, "node", 1000, "expired"), (7, "gateway", 0, "not for gateway")]
+        {
+            assert!(check(id, role, now).unwrap_err().contains(why), "{why}");
+        }
+    }
+}

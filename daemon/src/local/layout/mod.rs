@@ -1,0 +1,420 @@
+//! The folder of a whole cluster on one machine: what `tenfour up` creates once and finds again.
+//!
+//! ```text
+//! tenfour-data/
+//!   cluster.toml      the plan: addresses, number of nodes, region
+//!   cluster.key       the key that every internal connection proves      (0600)
+//!   credentials       the root user's access and secret key              (0600)
+//!   master.key        what seals the keys that objects are encrypted by  (0600)
+//!   lock              held while a cluster runs here
+//!   meta-1 .. meta-3  configuration and data of each metadata replica
+//!   node-01 .. 14     configuration and target folder of each node
+//!   gateway-1 ..      configuration of each gateway
+//!   run               sockets of the fabric
+//!   logs              one file a process
+//! ```
+
+mod founding;
+mod plan;
+
+pub use plan::{add_nodes, node_folder, remove_node};
+
+use crate::config::{
+    self, AuditSection, ClusterSection, Credentials, EventsSection, GatewayFile, KmsSection, MetaFile,
+    NodeFile, Plan, TargetSection, defaults,
+};
+use crate::connect::cluster_section;
+use crate::files::OfPath;
+use crate::local::addresses::{free_addresses_on, round_robin};
+use crate::local::console::{Claim, ConsoleWish};
+use crate::local::fabric::FabricArguments;
+use crate::local::keys;
+use crate::local::lost_metadata::full_nodes;
+use crate::local::rdma_endpoints::{RdmaEndpoints, rdma_endpoints};
+use crate::mounts::require_declared_mounts;
+use anyhow::{Context, Result, bail};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use tenfour_gateway::http::TlsFiles;
+use tenfour_metadata_client::folder::create_private;
+use tenfour_rdma::{Fabric, Provider};
+use tenfour_report::units::{ByteSize, Period};
+use tenfour_types::HostPort;
+
+/// Replicas of the metadata service: one may be lost.
+const METADATA_REPLICAS: usize = 3;
+/// Longest path that a Unix socket can have, bytes.
+const SOCKET_PATH_BYTES_MAX: usize = 100;
+
+/// What `tenfour up` is asked for.
+#[derive(Clone, Debug)]
+pub struct ClusterOptions {
+    /// Where S3 is served (the first gateway; the others on the ports after it).
+    pub s3: SocketAddr,
+    /// Where the console is served, by the first gateway.
+    pub console: ConsoleWish,
+    /// Where S3 is served over RDMA, if it is (the first gateway; the others on the ports after it).
+    pub rdma: Option<SocketAddr>,
+    /// The files for TLS, if S3 is served over it.
+    pub tls: Option<TlsFiles>,
+    /// Number of nodes, when a cluster is created (14 when `None`).
+    pub nodes: Option<u32>,
+    /// Number of gateways.
+    pub gateways: u16,
+    /// The region, when a cluster is created.
+    pub region: Option<String>,
+    /// The domain below which a host's name is a bucket's.
+    pub domain: Option<String>,
+    /// What carries shards, where the nodes listen, and how patient the processes are.
+    pub fabric: FabricArguments,
+    /// What ETags are: `md5` or `fast`.
+    pub etag: String,
+    /// Who encodes in the gateways: `auto`, `cpu`, `gpu`, or the name of an encoder.
+    pub codec: String,
+    /// Memory of a gateway for bytes of hot objects.
+    pub cache: ByteSize,
+    /// The root user's keys, when a cluster is created.
+    pub credentials: Option<Credentials>,
+    /// Size of a segment file.
+    pub segment: ByteSize,
+    /// How old the newest backup of the metadata may get; 0: none is taken.
+    pub metadata_backup_every: Period,
+    /// How long a day of lifecycle rules is.
+    pub lifecycle_day: Period,
+    /// Whether everything is encrypted.
+    pub encrypt: bool,
+    /// Whether clients' keys are taken over plain HTTP.
+    pub sse_c_without_tls: bool,
+    /// Where SigV2 is accepted: `off`, `presigned` or `on`.
+    pub sigv2: String,
+    /// Where events of buckets can be sent.
+    pub events: Vec<EventsSection>,
+    /// Services that have keys for SSE-KMS.
+    pub kms: Vec<KmsSection>,
+    /// The file that requests are logged to.
+    pub audit_log: Option<PathBuf>,
+    /// The master keys, if they are not to lie in the cluster's folder.
+    pub master_key_file: Option<PathBuf>,
+}
+
+/// A cluster's folder, locked for this process.
+pub struct Layout {
+    /// The folder.
+    pub root: PathBuf,
+    /// What stays.
+    pub plan: Plan,
+    /// The root user's keys.
+    pub credentials: Credentials,
+    console: Option<(SocketAddr, Option<Claim>)>,
+    options: ClusterOptions,
+    master_key_file: Option<PathBuf>,
+    _lock: File,
+}
+
+impl Layout {
+    /// Finds the cluster in `root`, or creates one there; writes the configuration of every process.
+    pub fn open_or_create(root: &Path, options: ClusterOptions) -> Result<Self> {
+        if options.s3.port() == 0
+            || options.s3.port().checked_add(options.gateways.saturating_sub(1)).is_none()
+        {
+            bail!("--s3 {}: name a port, with room for {} gateways above it", options.s3, options.gateways);
+        }
+        if !root.join("cluster.toml").exists() {
+            require_declared_mounts(root)?;
+        }
+        fs::create_dir_all(root).with_context(|| format!("cannot create {}", root.display()))?;
+        let root = root.canonicalize().of(root)?;
+        let lock = lock(&root)?;
+        let plan_file = root.join("cluster.toml");
+        let plan = if plan_file.exists() {
+            let plan: Plan = config::read(&plan_file)?;
+            plan::check_options(&plan, &options, &root)?;
+            plan
+        } else {
+            founding::found(&root, &options)?
+        };
+        let credentials = config::read(&root.join("credentials"))?;
+        let master_key_file = keys::master_key_file(&root, options.master_key_file.as_deref())?;
+        let mut layout =
+            Self { root, plan, credentials, console: None, options, master_key_file, _lock: lock };
+        layout.console = layout.options.console.address(&layout.clients_addresses()?);
+        layout.write_configurations()?;
+        Ok(layout)
+    }
+
+    /// Where the console is, if there is one.
+    pub fn console(&self) -> Option<SocketAddr> {
+        self.console.as_ref().map(|(address, _)| *address)
+    }
+
+    /// Names of all metadata replicas, in order.
+    pub fn metas(&self) -> Vec<String> {
+        (1..=self.plan.metadata.len()).map(|number| format!("meta-{number}")).collect()
+    }
+    /// Names of all nodes, in order.
+    pub fn nodes(&self) -> Vec<String> {
+        self.plan.node_numbers().into_iter().map(node_name).collect()
+    }
+    /// Names of all gateways, in order.
+    pub fn gateways(&self) -> Vec<String> {
+        (1..=self.options.gateways).map(|number| format!("gateway-{number}")).collect()
+    }
+    /// The S3 addresses, in the order of the gateways.
+    pub fn s3_addresses(&self) -> Vec<SocketAddr> {
+        let first = self.options.s3;
+        (0..self.options.gateways)
+            .map(|offset| SocketAddr::new(first.ip(), first.port().saturating_add(offset)))
+            .collect()
+    }
+    /// The same as clients name them.
+    pub fn s3_endpoints(&self) -> Vec<String> {
+        let scheme = if self.options.tls.is_some() { "https" } else { "http" };
+        self.s3_addresses().iter().map(|address| format!("{scheme}://{address}")).collect()
+    }
+    /// Where S3 is served over RDMA, in the order of the gateways; nowhere when that is not wanted.
+    pub fn rdma(&self) -> Result<Vec<RdmaEndpoints>> {
+        Ok(rdma_endpoints(self.options.rdma, &self.gateways(), &socket_folder(&self.root, &self.plan)?))
+    }
+    /// All that the cluster listens at for its clients, and for itself at ports that stay.
+    fn clients_addresses(&self) -> Result<Vec<SocketAddr>> {
+        let rdma = self.rdma()?.into_iter().map(|place| place.address);
+        Ok(self.s3_addresses().into_iter().chain(rdma).chain(self.plan.metadata.iter().copied()).collect())
+    }
+    /// The configuration file of a process.
+    pub fn config_file(&self, process: &str) -> PathBuf {
+        self.root.join(process).join("config.toml")
+    }
+    /// The log file of a process.
+    pub fn log_file(&self, process: &str) -> PathBuf {
+        self.root.join("logs").join(format!("{process}.log"))
+    }
+    /// How processes find the cluster.
+    pub fn cluster_section(&self) -> ClusterSection {
+        cluster_section(&self.root, &self.plan, self.options.fabric.timeout_scale)
+    }
+
+    fn write_configurations(&self) -> Result<()> {
+        let sockets = socket_folder(&self.root, &self.plan)?;
+        let logs = self.root.join("logs");
+        fs::create_dir_all(&logs).of(&logs)?;
+        for (number, name) in (1u64..).zip(self.metas()) {
+            let file = self.meta_file(number);
+            if file.bootstrap {
+                self.forget_founding(&name, &file.folder)?;
+            }
+            self.write(&name, &file)?;
+        }
+        self.write_nodes(&self.plan.node_numbers(), &sockets)?;
+        let mut rdma = self.rdma()?.into_iter();
+        for (address, name) in self.s3_addresses().into_iter().zip(self.gateways()) {
+            let places = rdma.next().map(|place| place.listed()).unwrap_or_default();
+            let mut file = self.gateway_file(&name, address, &sockets);
+            file.rdma_listen = places;
+            self.write(&name, &file)?;
+        }
+        Ok(())
+    }
+
+    fn write_nodes(&self, numbers: &[u32], sockets: &Path) -> Result<()> {
+        for (number, listen) in numbers.iter().zip(self.node_places(numbers, sockets)?) {
+            self.write(&node_name(*number), &self.node_file(*number, listen))?;
+        }
+        Ok(())
+    }
+
+    fn write<T: Serialize>(&self, process: &str, file: &T) -> Result<()> {
+        create_private(&self.root.join(process))?;
+        config::write_private(&self.config_file(process), file)
+    }
+
+    fn meta_file(&self, number: u64) -> MetaFile {
+        let addresses = (1u64..).zip(self.plan.metadata.iter().copied());
+        let peers: BTreeMap<u64, HostPort> =
+            addresses.map(|(number, address)| (number, address.into())).collect();
+        MetaFile {
+            cluster: self.cluster_section(),
+            id: number,
+            listen: peers.get(&number).cloned().unwrap_or_else(|| (Ipv4Addr::LOCALHOST, 0).into()),
+            peers: peers.into_iter().map(|(number, address)| (number.to_string(), address)).collect(),
+            folder: meta_folder(&self.root, number),
+            index_groups: defaults::index_groups(),
+            bootstrap: number == 1 && full_nodes(&self.root, &self.nodes()) == 0,
+            replace_lost: true,
+            replaces: None,
+            node_suspect_after_ms: None,
+            node_down_after_ms: defaults::down_after(),
+            node_out_after_ms: defaults::out_after(),
+            gateway_out_after_ms: defaults::gateway_out_after(),
+            log_archive: defaults::log_archive(),
+            credentials_file: Some(self.root.join("credentials")),
+            ready_listen: None,
+            log_level: None,
+            log_format: None,
+        }
+    }
+
+    /// Where each node's shard service listens: a socket's path, an address, or both.
+    fn node_places(&self, nodes: &[u32], sockets: &Path) -> Result<Vec<Vec<String>>> {
+        let fabric = self.options.fabric.fabric;
+        let mut places = vec![Vec::new(); nodes.len()];
+        if matches!(fabric, Fabric::Auto | Fabric::Only(Provider::Shm)) {
+            for (places, number) in places.iter_mut().zip(nodes) {
+                places.push(sockets.join(node_name(*number)).with_extension("sock").display().to_string());
+            }
+        }
+        if fabric != Fabric::Only(Provider::Shm) {
+            // By number, so that one that comes later gets the next.
+            let all = round_robin(
+                &self.options.fabric.node_addresses,
+                nodes.iter().max().map_or(0, |last| *last as usize),
+            );
+            let hosts: Vec<_> =
+                nodes.iter().filter_map(|number| all.get(*number as usize - 1).copied()).collect();
+            let taken = [&self.plan.metadata[..], &self.s3_addresses()].concat();
+            for (places, address) in places.iter_mut().zip(free_addresses_on(&hosts, &taken)?) {
+                places.push(address.to_string());
+            }
+        }
+        Ok(places)
+    }
+
+    fn node_file(&self, number: u32, listen: Vec<String>) -> NodeFile {
+        NodeFile {
+            cluster: self.cluster_section(),
+            id: number,
+            rack: defaults::rack(),
+            fabric: self.options.fabric.fabric.to_string(),
+            listen,
+            targets: vec![TargetSection {
+                id: number,
+                folder: target_folder(&self.root, number),
+                capacity: self.plan.node_capacity,
+                replace_lost: true,
+            }],
+            // All nodes share the memory of this machine.
+            staging: ByteSize::mib(96),
+            segment: self.options.segment,
+            repair_memory: defaults::repair_memory(),
+            repair_bandwidth: defaults::repair_bandwidth(),
+            collect_rate: defaults::collect_rate(),
+            compact_bandwidth: defaults::compact_bandwidth(),
+            scrub_cycle_hours: defaults::scrub_cycle(),
+            scrub_bandwidth: defaults::scrub_bandwidth(),
+            rebalance_bandwidth: defaults::rebalance_bandwidth(),
+            ready_listen: None,
+            log_level: None,
+            log_format: None,
+        }
+    }
+
+    fn gateway_file(&self, name: &str, listen: SocketAddr, sockets: &Path) -> GatewayFile {
+        GatewayFile {
+            cluster: self.cluster_section(),
+            name: Some(name.to_owned()),
+            listen: listen.into(),
+            console: self.console().filter(|_| name == "gateway-1").map(Into::into),
+            drain: defaults::drain(),
+            rdma_listen: Vec::new(),
+            rdma_memory: defaults::rdma_memory(),
+            rdma_token_memory: defaults::token_memory(),
+            rdma_address: None,
+            rdma_dc_key: None,
+            rdma_encryption: self.options.fabric.wire_encryption,
+            connections_max: defaults::connections(),
+            region: self.plan.region.clone(),
+            domain: self.options.domain.clone(),
+            fabric: self.options.fabric.fabric.to_string(),
+            etag: self.options.etag.clone(),
+            pool: defaults::pool(),
+            cache: self.options.cache,
+            codec: self.options.codec.clone(),
+            node_down_after_ms: defaults::down_after(),
+            counters: Some(sockets.join(name).with_extension("counters")),
+            metrics: None,
+            metrics_buckets: 0,
+            log_level: None,
+            log_format: None,
+            tracing: None,
+            metadata_backup_every: self.options.metadata_backup_every,
+            metadata_backups_kept: defaults::backups_kept(),
+            lifecycle_day: self.options.lifecycle_day,
+            encrypt: self.options.encrypt,
+            sse_c_without_tls: self.options.sse_c_without_tls,
+            sigv2: self.options.sigv2.clone(),
+            tls: self.options.tls.clone(),
+            local_identity_providers: false,
+            identity_providers: Vec::new(),
+            sign_in: Vec::new(),
+            proxies: None,
+            master_key_file: self.master_key_file.clone(),
+            bucket_logs_every: defaults::bucket_logs_every(),
+            events: self.options.events.clone(),
+            kms: self.options.kms.clone(),
+            audit: self.options.audit_log.as_deref().map(|file| AuditSection::to_file(audit_log(file, name))),
+        }
+    }
+}
+
+/// Each gateway has a file of its own: the first one that which was named.
+fn audit_log(file: &Path, gateway: &str) -> PathBuf {
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    if gateway == "gateway-1" { file.to_owned() } else { file.with_file_name(format!("{gateway}-{name}")) }
+}
+
+fn node_name(number: u32) -> String {
+    format!("node-{number:02}")
+}
+
+pub(crate) fn meta_folder(root: &Path, number: u64) -> PathBuf {
+    root.join(format!("meta-{number}")).join("data")
+}
+
+pub(crate) fn target_folder(root: &Path, number: u32) -> PathBuf {
+    node_folder(root, number).join("target")
+}
+
+/// Where the gateways of the cluster in this folder show their counters.
+pub fn counter_sockets(root: &Path) -> Result<Vec<PathBuf>> {
+    let plan = config::read(&root.join("cluster.toml"))?;
+    let sockets = socket_path(&root.canonicalize().of(root)?, &plan);
+    let entries = match fs::read_dir(&sockets) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.of(&sockets)?,
+    };
+    let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
+    Ok(paths.filter(|path| path.extension().is_some_and(|extension| extension == "counters")).collect())
+}
+
+/// Locks the cluster's directory against other processes until the returned file is dropped.
+pub fn lock(root: &Path) -> Result<File> {
+    let path = root.join("lock");
+    let file = File::options().create(true).truncate(false).write(true).open(&path).of(&path)?;
+    if file.try_lock().is_err() {
+        bail!(
+            "a cluster is running in {} already; stop it first, or name another folder with --data",
+            root.display()
+        );
+    }
+    Ok(file)
+}
+
+/// Where the fabric's sockets lie: in the cluster's folder, or under the system's temporary folder when its path is too long.
+fn socket_path(root: &Path, plan: &Plan) -> PathBuf {
+    let inside = root.join("run");
+    if inside.join("node-00.sock").as_os_str().len() <= SOCKET_PATH_BYTES_MAX {
+        inside
+    } else {
+        std::env::temp_dir().join(format!("tenfour-{}", plan.cluster))
+    }
+}
+
+/// The same, created: for who runs the cluster.
+fn socket_folder(root: &Path, plan: &Plan) -> Result<PathBuf> {
+    let folder = socket_path(root, plan);
+    create_private(&folder).context("cannot create the folder of the cluster's sockets")?;
+    Ok(folder)
+}

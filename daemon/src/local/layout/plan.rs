@@ -1,0 +1,181 @@
+//! The plan of a cluster on one machine: what stays, and which nodes there are. An operator's command may change the nodes while `tenfour
+//! up` runs: it writes the new plan, and the running process follows the file.
+//!
+//! Invariant: numbers of nodes only go up. One that was removed is never used again, and its folder is left to the operator.
+
+use super::{ClusterOptions, Layout, node_name, socket_folder};
+use crate::config::{self, Credentials, MetaFile, Plan};
+use crate::files::OfPath;
+use crate::log::say;
+use crate::process::meta::founding_notes;
+use anyhow::{Context, Result, bail};
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::path::Path;
+
+/// Node processes that can share one machine.
+pub(super) const NODES_MAX: u32 = 64;
+
+impl Layout {
+    /// The cluster has begun: no replica begins another, not even one that lost its store together with all others.
+    pub fn begun(&self) -> Result<()> {
+        self.write("meta-1", &MetaFile { bootstrap: false, ..self.meta_file(1) })
+    }
+
+    /// No node holds anything, so that the cluster may begin, also after its folders were emptied to begin it afresh: what says that it was founded
+    /// before goes. A replica that has its store notes it again.
+    pub(super) fn forget_founding(&self, replica: &str, folder: &Path) -> Result<()> {
+        for note in founding_notes(&self.config_file(replica), folder) {
+            match fs::remove_file(&note) {
+                Err(error) if error.kind() != ErrorKind::NotFound => {
+                    return Err(error).with_context(|| format!("cannot remove {}", note.display()));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the plan again, and writes the configurations of nodes that came.
+    pub fn follow(&mut self) -> Result<()> {
+        let plan: Plan = config::read(&self.root.join("cluster.toml"))?;
+        let known = self.plan.node_numbers();
+        let came: Vec<u32> =
+            plan.node_numbers().into_iter().filter(|number| !known.contains(number)).collect();
+        if !came.is_empty() {
+            self.write_nodes(&came, &socket_folder(&self.root, &self.plan)?)?;
+        }
+        (self.plan.nodes, self.plan.removed) = (plan.nodes, plan.removed);
+        Ok(())
+    }
+}
+
+/// Refuses what contradicts the cluster that is there; but its root user's secret key may have been rotated since it was wished for.
+pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) -> Result<()> {
+    let shown = root.display();
+    if plan.format != 1 {
+        bail!("{shown}: format {} was written by a newer tenfour; use that one", plan.format);
+    }
+    let there = plan.node_numbers().len();
+    if let Some(nodes) = options.nodes.filter(|nodes| *nodes as usize != there) {
+        bail!(
+            "{shown} holds a cluster of {there} nodes; leave out --nodes {nodes} (`tenfour admin node add` adds some to it), \
+             or name another folder with --data"
+        );
+    }
+    if let Some(region) = options.region.as_ref().filter(|region| **region != plan.region) {
+        bail!(
+            "{shown} holds a cluster of region {}; leave out --region {region}, or name another folder with --data",
+            plan.region
+        );
+    }
+    let there: Credentials = config::read(&root.join("credentials"))?;
+    match &options.credentials {
+        Some(wished) if wished.access_key != there.access_key => bail!(
+            "{shown} holds a cluster whose root user has another access key than TENFOUR_ACCESS_KEY; \
+             unset that and TENFOUR_SECRET_KEY, or name another folder with --data"
+        ),
+        Some(wished) if wished.secret_key != there.secret_key => {
+            say(&format!(
+                "TENFOUR_SECRET_KEY is out of date: the root user's secret key is the one in {shown}/credentials"
+            ));
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Adds nodes to the plan of the cluster in this folder; their numbers.
+pub fn add_nodes(root: &Path, count: u32) -> Result<Vec<u32>> {
+    change(root, |plan| {
+        let there = plan.node_numbers().len() as u32;
+        if count == 0 || there.saturating_add(count) > NODES_MAX {
+            bail!("{there} nodes and {count} more: up to {NODES_MAX} node processes can share one machine");
+        }
+        let first = plan.nodes + 1;
+        plan.nodes += count;
+        Ok((first..=plan.nodes).collect())
+    })
+}
+
+/// Takes a node off the plan, so that its process is stopped; whether it was on it.
+pub fn remove_node(root: &Path, number: u32) -> Result<bool> {
+    change(root, |plan| {
+        let was_there = plan.node_numbers().contains(&number);
+        if was_there {
+            plan.removed.push(number);
+        }
+        Ok(was_there)
+    })
+}
+
+/// One change at a time, whoever makes it.
+fn change<T>(root: &Path, change: impl FnOnce(&mut Plan) -> Result<T>) -> Result<T> {
+    let path = root.join("cluster.toml");
+    let folder = File::open(root).with_context(|| format!("cannot change the plan in {}", root.display()))?;
+    folder.lock().of(root)?;
+    let mut plan: Plan = config::read(&path)?;
+    let outcome = change(&mut plan)?;
+    config::write_private(&path, &plan)?;
+    Ok(outcome)
+}
+
+/// The folder of a node.
+pub fn node_folder(root: &Path, number: u32) -> std::path::PathBuf {
+    root.join(node_name(number))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::local::layout::{counter_sockets, socket_path};
+    use std::os::unix::fs::{MetadataExt, chown, symlink};
+    use tenfour_report::units::ByteSize;
+
+    fn plan(cluster: u128) -> Plan {
+        Plan {
+            format: 1,
+            cluster: format!("{cluster:032x}"),
+            region: "here".to_owned(),
+            nodes: 3,
+            removed: Vec::new(),
+            metadata: Vec::new(),
+            node_capacity: ByteSize(1 << 30),
+        }
+    }
+
+    #[test]
+    fn who_only_looks_for_counters_makes_no_folder() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path().join("long".repeat(30));
+        std::fs::create_dir(&root).unwrap();
+        let plan = plan(rand::random());
+        config::write_private(&root.join("cluster.toml"), &plan).unwrap();
+        assert!(counter_sockets(&root).unwrap().is_empty());
+        assert!(!socket_path(&root, &plan).exists());
+    }
+
+    /// As by `sudo tenfour admin node add`.
+    #[test]
+    fn what_the_superuser_changes_stays_the_clusters_own() {
+        if !rustix::process::geteuid().is_root() {
+            return eprintln!("SKIPPED: only the superuser can give files away");
+        }
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("cluster.toml");
+        config::write_private(&file, &plan(0)).unwrap();
+        chown(&file, Some(65_534), Some(65_534)).unwrap();
+        // Links that the cluster's user left where files are written lead nowhere.
+        let theirs = folder.path().join("the superuser's");
+        std::fs::write(&theirs, "secret").unwrap();
+        for name in ["cluster.new", "plan.lock"] {
+            symlink(&theirs, folder.path().join(name)).unwrap();
+        }
+        assert_eq!(add_nodes(folder.path(), 1).unwrap(), [4]);
+        assert!(remove_node(folder.path(), 2).unwrap());
+        let found = file.metadata().unwrap();
+        assert_eq!((found.uid(), found.gid()), (65_534, 65_534));
+        assert_eq!(theirs.metadata().unwrap().uid(), 0);
+        assert_eq!(std::fs::read_to_string(&theirs).unwrap(), "secret");
+    }
+}

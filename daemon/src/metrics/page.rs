@@ -1,0 +1,253 @@
+//! What one scrape shows. Names and units are those that Prometheus asks for: base units, `_total` behind what only grows.
+
+use crate::report::counters::Counters;
+use prometheus_client::encoding::text::encode;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+use std::time::{SystemTime, UNIX_EPOCH};
+use tenfour_metadata_client::FlushWait;
+use tenfour_metadata_client::api::Backups;
+use tenfour_metadata_client::api::cluster::ClusterStatus;
+use tenfour_metadata_client::api::index::Backlog;
+use tenfour_placement::{ClusterMap, NodeState};
+use tenfour_report::lifecycle::Lifecycle;
+use tenfour_report::model::Health;
+use tenfour_report::space::{SpaceUsage, object_bytes_left};
+use tenfour_report::usage::Held;
+use tenfour_report::verdict::{State, Verdict};
+
+pub(super) type Labels = Vec<(&'static str, String)>;
+type Gauges = Family<Labels, Gauge<f64, AtomicU64>>;
+type Totals = Family<Labels, Counter<f64, AtomicU64>>;
+
+/// Metrics with their values of this moment.
+#[derive(Default)]
+pub struct Page(pub(super) Registry);
+
+impl Page {
+    /// As Prometheus reads it.
+    pub fn into_text(self) -> String {
+        let mut text = String::new();
+        // A String takes everything.
+        let _ = encode(&mut text, &self.0);
+        text
+    }
+
+    pub(super) fn gauges(&mut self, name: &str, help: &str, values: impl IntoIterator<Item = (Labels, f64)>) {
+        let family = Gauges::default();
+        for (labels, value) in values {
+            family.get_or_create(&labels).set(value);
+        }
+        self.0.register(format!("tenfour_{name}"), help, family);
+    }
+
+    fn gauge(&mut self, name: &str, help: &str, value: f64) {
+        self.gauges(name, help, [(Vec::new(), value)]);
+    }
+
+    /// `name` without `_total`, which is put behind it.
+    pub(super) fn totals(&mut self, name: &str, help: &str, values: impl IntoIterator<Item = (Labels, f64)>) {
+        let family = Totals::default();
+        for (labels, value) in values {
+            family.get_or_create(&labels).inc_by(value);
+        }
+        self.0.register(format!("tenfour_{name}"), help, family);
+    }
+
+    /// Whether the metadata service does.
+    pub fn metadata_answers(&mut self, does: bool) {
+        let help = "1 when the metadata service has answered this scrape; else there is nothing but what gateways count";
+        self.gauge("metadata_answers", help, f64::from(u8::from(does)));
+        if !does {
+            self.health_state(State::Critical);
+        }
+    }
+
+    fn health_state(&mut self, state: State) {
+        let help = "The health that `tenfour status` reports: 0 ok, 1 warning, 2 critical";
+        self.gauge("health_state", help, f64::from(state as u8));
+    }
+
+    /// All metrics that derive from the health model.
+    pub fn health(&mut self, health: &Health) {
+        self.health_state(Verdict::of(health).state);
+        self.nodes(&health.status, &health.served);
+        self.targets(&health.status);
+        self.disks(&health.status);
+        self.events(&health.events);
+        self.redundancy(health);
+    }
+
+    /// The age of the newest backup.
+    pub fn backups(&mut self, backups: &Backups) {
+        if let Some(newest) = backups.newest() {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+            let age = now - newest.taken_ms as f64 / 1e3;
+            self.gauge(
+                "metadata_backup_age_seconds",
+                "Age of the newest backup of the metadata",
+                age.max(0.0),
+            );
+        }
+    }
+
+    /// Nothing as long as no bucket has had rules.
+    pub fn lifecycle(&mut self, lifecycle: &Lifecycle) {
+        let Some(midnight_ms) = lifecycle.midnight_ms() else { return };
+        let help =
+            "The midnight that began the last round which looks for what has expired, seconds since 1970";
+        self.gauge("lifecycle_round_timestamp_seconds", help, midnight_ms as f64 / 1e3);
+        let help = "Metadata groups that have finished it";
+        self.gauge("lifecycle_groups_done", help, lifecycle.groups_done() as f64);
+    }
+
+    /// By the names of their targets.
+    fn events(&mut self, backlogs: &BTreeMap<String, Backlog>) {
+        let each = |value: fn(&Backlog) -> f64| {
+            backlogs.iter().map(move |(target, backlog)| (vec![("target", target.clone())], value(backlog)))
+        };
+        self.gauges("events_waiting", "Events that a target has not taken yet", each(|of| of.waiting as f64));
+        let help = "Events that were dropped: too many waited for their target, or it refused them";
+        self.totals("events_dropped", help, each(|of| of.dropped as f64));
+        let help = "1 while a target does not take its events; `tenfour status` says why";
+        self.gauges("event_target_failing", help, each(|of| f64::from(u8::from(!of.error.is_empty()))));
+    }
+
+    /// What buckets hold, by their names.
+    pub fn buckets(&mut self, buckets: &[Held]) {
+        let each = |value: fn(&Held) -> Option<u64>| {
+            let named =
+                |held: &Held| Some((vec![("bucket", held.bucket.name.to_string())], value(held)? as f64));
+            buckets.iter().filter_map(named).collect::<Vec<_>>()
+        };
+        let help = "Objects in the bucket, with all versions and delete markers";
+        self.gauges("bucket_objects", help, each(|held| Some(held.used.objects)));
+        let help = "Bytes of these, and of the parts of unfinished uploads";
+        self.gauges("bucket_bytes", help, each(|held| Some(held.used.bytes)));
+        let help = "How many objects there may be, where the bucket has such a quota";
+        self.gauges("bucket_quota_objects", help, each(|held| held.quota.objects));
+        let help = "How many bytes there may be, where the bucket has such a quota";
+        self.gauges("bucket_quota_bytes", help, each(|held| held.quota.bytes));
+    }
+
+    /// Of each metadata replica and group.
+    pub fn flushes(&mut self, waits: &[FlushWait]) {
+        let values = waits.iter().map(|wait| {
+            let labels = vec![("replica", wait.replica.to_string()), ("group", wait.group.0.to_string())];
+            (labels, wait.waits.as_secs_f64())
+        });
+        let help = "For how long a metadata replica has had rows to write out to a group's tables, and has written none; minutes: it has stopped, and \
+                    its memory and disk fill up";
+        self.gauges("metadata_flush_wait_seconds", help, values);
+    }
+
+    fn redundancy(&mut self, health: &Health) {
+        let Health { served, stripes, tolerance, .. } = health;
+        // Numbers can be compared, and a metric that is missing wakes nobody.
+        let or_none = |most: Option<usize>| most.map_or(-1.0, |most| most as f64);
+        if !served.groups.is_empty() {
+            let help =
+                "How many more nodes may be lost, whichever they are; -1: some objects cannot be read now";
+            self.gauge("nodes_that_may_be_lost", help, or_none(tolerance.map(|tolerance| tolerance.nodes)));
+            let help =
+                "How many more disks may be lost, whichever they are; -1: some objects cannot be read now";
+            self.gauge("disks_that_may_be_lost", help, or_none(tolerance.map(|tolerance| tolerance.disks)));
+        }
+        let help = "1 when all stripes were looked at that it takes to tell how many nodes may be lost; else it may be fewer";
+        self.gauge("stripes_counted_all", help, f64::from(u8::from(stripes.complete)));
+        let help = "How many more metadata replicas may be lost; -1: some metadata group is unavailable now";
+        self.gauge("metadata_replicas_that_may_be_lost", help, or_none(health.replicas_that_may_be_lost()));
+        self.gauge("placement_groups", "Placement groups", served.groups.len() as f64);
+        let help = "Placement groups all of whose 14 targets are in service";
+        self.gauge("placement_groups_at_full_width", help, served.groups_at_full_width() as f64);
+        self.gauge(
+            "slots_moving",
+            "Slots whose shards are on their way to another target",
+            served.slots_moving() as f64,
+        );
+        self.gauge("epoch", "Version of the cluster map", served.epoch.0 as f64);
+    }
+
+    fn nodes(&mut self, status: &ClusterStatus, served: &ClusterMap) {
+        let nodes = || served.nodes.iter().map(|(id, node)| (vec![("node", id.0.to_string())], id, node));
+        let up = nodes().map(|(mut labels, _, node)| {
+            labels.push(("rack", node.rack.clone()));
+            (labels, f64::from(u8::from(node.state == NodeState::Up)))
+        });
+        self.gauges("node_up", "1 when the node serves", up);
+        let silent =
+            nodes().filter_map(|(labels, id, _)| Some((labels, *status.silent_ms.get(id)? as f64 / 1e3)));
+        self.gauges("node_silent_seconds", "Time since the node was last heard of", silent);
+        let repair = || nodes().filter_map(|(labels, id, _)| Some((labels, status.repair.get(id)?)));
+        let left = repair().map(|(labels, repair)| (labels, repair.shards_left as f64));
+        self.gauges("repair_shards_left", "Shards that the node has yet to find or rebuild", left);
+        let rebuilt = repair().map(|(labels, repair)| (labels, repair.bytes_rebuilt as f64));
+        self.totals("repair_rebuilt_bytes", "Bytes of shards rebuilt since the node started", rebuilt);
+        let scrub = nodes().filter_map(|(labels, id, _)| Some((labels, status.scrub.get(id)?)));
+        let bad =
+            scrub.map(|(labels, scrub)| (labels, (scrub.damaged + scrub.unreadable + scrub.missing) as f64));
+        self.totals("scrub_bad_shards", "Shards that scrubbing found damaged, unreadable or missing", bad);
+    }
+
+    fn targets(&mut self, status: &ClusterStatus) {
+        let told = || {
+            let told = status.targets.iter();
+            told.flat_map(|(node, targets)| targets.iter().map(|target| (node.0, target))).map(
+                |(node, target)| {
+                    (vec![("node", node.to_string()), ("target", target.target.0.to_string())], target)
+                },
+            )
+        };
+        let healthy = told().map(|(labels, target)| (labels, f64::from(u8::from(target.healthy))));
+        self.gauges("target_healthy", "1 when the disk is in service", healthy);
+        let is_late =
+            |target| status.disks_out.values().flatten().any(|disk| disk.is_late && disk.target == target);
+        let late = told().map(|(labels, target)| (labels, f64::from(u8::from(is_late(target.target)))));
+        let help =
+            "1 while the disk is being opened or its index is rebuilt: it is in service when that is done";
+        self.gauges("target_late", help, late);
+        let used = told().map(|(labels, target)| (labels, target.used_bytes as f64));
+        self.gauges("target_used_bytes", "Bytes that shards take on the disk", used);
+        let capacity = told().map(|(labels, target)| (labels, target.capacity_bytes as f64));
+        self.gauges("target_capacity_bytes", "Bytes that shards may take on the disk in all", capacity);
+        let room = SpaceUsage::of_cluster(status);
+        let help = "Bytes that shards take on all disks that are given some";
+        self.gauge("space_used_bytes", help, room.used_bytes as f64);
+        self.gauge(
+            "space_capacity_bytes",
+            "Bytes that they may take there in all",
+            room.capacity_bytes as f64,
+        );
+        let left = object_bytes_left(status);
+        let help = "Bytes of objects that can still be stored before PUTs are refused";
+        self.gauge("object_bytes_left", help, left.all as f64);
+        let help = "Of these, what survives the loss of as many nodes as it can where no disk is full";
+        self.gauge("object_bytes_left_at_full_width", help, left.at_full_width as f64);
+    }
+
+    /// Every counter under its own name.
+    pub fn gateways(&mut self, gateways: &[(String, Counters)]) {
+        let names = gateways.first().into_iter().flat_map(|(_, counters)| counters.keys());
+        for name in names {
+            let of = |counters: &Counters| counters.get(name).copied().unwrap_or(0) as f64;
+            let values = |unit: f64| {
+                let values = gateways.iter();
+                values
+                    .map(move |(gateway, counters)| (vec![("gateway", gateway.clone())], of(counters) * unit))
+            };
+            let help = "See `Counters` in gateway/src/counters.rs";
+            match name.strip_suffix("_nanos") {
+                Some(stage) => self.totals(&format!("gateway_{stage}_seconds"), help, values(1e-9)),
+                // These can fall.
+                None if name == "cache_bytes" || name.starts_with("master_key_") => {
+                    self.gauges(&format!("gateway_{name}"), help, values(1.0));
+                }
+                None => self.totals(&format!("gateway_{name}"), help, values(1.0)),
+            }
+        }
+    }
+}

@@ -1,0 +1,354 @@
+//! `tenfour gateway`: S3 over HTTP and over RDMA for clients, the fabric towards the nodes.
+//!
+//! The port comes first, the lease last: a gateway that cannot start has disturbed nobody, not even another one of its name. And the lease is
+//! given back however the process ends in order, also when it was asked to while it started.
+
+use super::codec::{self, Encoder};
+use super::console;
+use super::showing::Showing;
+use super::waiting::connect_when_ready;
+use super::{
+    ProcessArguments, Shutdown, ShutdownSignals, allow_descriptors, announce_ready, logging, replicas,
+};
+use crate::config::{EventsSection, GatewayFile, ProxiesSection, defaults, master_keys, services};
+use crate::connect::{READY_DEADLINE, connect_scope_within};
+use crate::hosts::{parse_ip, to_listen, to_listen_for_others};
+use anyhow::{Context, Result, bail};
+use std::net::SocketAddr;
+use std::time::Duration;
+use tenfour_gateway::audit::AuditLog;
+use tenfour_gateway::doors::{OpenDoor, RdmaDoor, open_http_at, open_rdma};
+use tenfour_gateway::events::EventsConfig;
+use tenfour_gateway::http::{Entrance, HttpConfig, SigV2};
+use tenfour_gateway::keys::KeysConfig;
+use tenfour_gateway::ops::encryption::EncryptionRules;
+use tenfour_gateway::ops::requester::directory;
+use tenfour_gateway::rdma::token::TokenConfig;
+use tenfour_gateway::rdma::{DOOR_BYTES_MIN, RdmaConfig};
+use tenfour_gateway::trace::Tracer;
+use tenfour_gateway::{EtagKind, Gateway, GatewayConfig};
+use tenfour_metadata_client::ConfigScope;
+use tenfour_rdma::{Endpoint, Fabric, Provider};
+use tenfour_report::units::Period;
+use tenfour_types::{HostPort, Scaled};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+/// A day of lifecycle rules is no shorter.
+const LIFECYCLE_DAY_MIN: Duration = Duration::from_secs(1);
+/// Each time makes an object for each bucket that is logged.
+const BUCKET_LOGS_EVERY_MIN: Duration = Duration::from_secs(1);
+/// Of core(5): the headers of programs and libraries, and no memory.
+const CORE_DUMP_WITHOUT_MEMORY: &str = "0x10";
+/// What is said to those who come too early.
+const STARTING: &str = "the gateway starts, and needs the metadata service for it; its log says more";
+
+/// Serves until it is asked to end.
+pub async fn run(arguments: ProcessArguments) -> Result<()> {
+    let (path, mut file) = arguments.file::<GatewayFile>()?;
+    logging::follow(&arguments, &file)?;
+    file.cluster.add_known_replicas(&path);
+    file.cluster.set_for_process();
+    allow_descriptors(file.connections_max);
+    keep_out_of_core_dumps();
+    let mut signals = ShutdownSignals::listen(arguments.end_with_stdin)?;
+    let mut encoder = codec::open(&file.codec)?;
+    let (config, http) = (gateway_config(&file, &encoder)?, http_config(&file)?);
+    let audit = audit_log(&file)?;
+    let tracer = tracer(&file)?;
+    let http = HttpConfig { audit: audit.clone(), tracer: tracer.clone(), ..http };
+    let entrance = Entrance::open(&http).await?;
+    let console = console::config(&file, &http, entrance.local_addr().port())?;
+    let showing = Showing::open(&file, name(&file)).await?;
+    let gateway = tokio::select! {
+        started = start(&file, config, &mut signals) => started?,
+        () = entrance.put_off(STARTING) => None,
+    };
+    let Some(gateway) = gateway else { return Ok(()) };
+    tokio::spawn(replicas::note(path, file.cluster.id.clone(), gateway.metadata().replicas()));
+    encoder.settle(&gateway);
+    gateway.keys().warn();
+    let doors = open(&file, entrance, http, &gateway).await;
+    let served = match doors {
+        Ok(doors) => {
+            serve(&file, (doors, console), &showing, (&gateway, &audit, &tracer), &encoder, &mut signals)
+                .await;
+            audit.close().await;
+            Ok(())
+        }
+        Err(error) => Err(error),
+    };
+    gateway.shutdown().await;
+    served
+}
+
+/// Leaves the memory of this process, in which keys and objects lie, out of core dumps: those say which threads there were, and where they stood.
+/// What is done with a key leaves traces of it on stacks and in the memory of libraries, so that marking single pages would not be enough.
+fn keep_out_of_core_dumps() {
+    if let Err(error) = std::fs::write("/proc/self/coredump_filter", CORE_DUMP_WITHOUT_MEMORY) {
+        tracing::warn!(%error, "core dumps of this process would hold encryption keys");
+    }
+}
+
+/// A gateway with a lease, as soon as metadata answers; none, if the process is asked to end before.
+async fn start(
+    file: &GatewayFile,
+    config: GatewayConfig,
+    signals: &mut ShutdownSignals,
+) -> Result<Option<Gateway>> {
+    let connect =
+        async || connect_scope_within(&file.cluster, ConfigScope::Slots, READY_DEADLINE.scaled()).await;
+    tokio::select! {
+        _ = signals.recv() => return Ok(None),
+        metadata = connect_when_ready(connect) => drop(metadata?),
+    }
+    let mut starting = tokio::spawn(Gateway::start(config));
+    let (started, is_asked) = tokio::select! {
+        started = &mut starting => (started, false),
+        // It may have its lease by now.
+        _ = signals.recv() => ((&mut starting).await, true),
+    };
+    match started?.context("the gateway cannot start") {
+        Ok(gateway) if is_asked => {
+            gateway.shutdown().await;
+            Ok(None)
+        }
+        started => started.map(Some),
+    }
+}
+
+/// Where clients are served.
+struct Doors {
+    http: OpenDoor<SocketAddr>,
+    rdma: Option<OpenDoor<RdmaDoor>>,
+}
+
+async fn open(file: &GatewayFile, entrance: Entrance, http: HttpConfig, gateway: &Gateway) -> Result<Doors> {
+    // Parse all users now, so that the first requests do not wait for it.
+    directory(&gateway.metadata().config());
+    let audit = http.audit.clone();
+    let http = open_http_at(entrance, gateway.clone(), http)?;
+    let rdma = match rdma_config(file)? {
+        Some(config) => Some(open_rdma(gateway.clone(), RdmaConfig { audit, ..config }).await?),
+        None => None,
+    };
+    Ok(Doors { http, rdma })
+}
+
+/// Serves until the process is asked to end, and what runs then is finished.
+async fn serve(
+    file: &GatewayFile,
+    (Doors { http, rdma }, console): (Doors, Option<HttpConfig>),
+    showing: &Showing,
+    (gateway, audit, tracer): (&Gateway, &AuditLog, &Tracer),
+    encoder: &Encoder,
+    signals: &mut ShutdownSignals,
+) {
+    let every = file.metadata_backup_every.0;
+    let backups = gateway.keep_backups(every, file.metadata_backups_kept.0);
+    let repacker = gateway.keep_repacking(every);
+    let lifecycle = gateway.keep_lifecycle();
+    let events = gateway.deliver_events();
+    let counted = &|| {
+        let counted = gateway.counters().all().into_iter().chain(gateway.keys().counted());
+        counted.chain(encoder.counted()).chain(audit.counted()).chain(tracer.counted()).collect()
+    };
+    announce_ready();
+    let (stop, stopped) = watch::channel(false);
+    let until_stopped = || {
+        let mut stopped = stopped.clone();
+        async move { drop(stopped.wait_for(|stop| *stop).await) }
+    };
+    let (by_http, by_rdma, by_console) = (until_stopped(), until_stopped(), until_stopped());
+    let until_shutdown = async {
+        tokio::select! {
+            () = drained(gateway, file.drain.0, signals) => {}
+            () = showing.run(gateway, counted) => {}
+        }
+        let _ = stop.send(true);
+    };
+    let serving_rdma = async {
+        if let Some(rdma) = rdma {
+            rdma.serve(by_rdma).await;
+        }
+    };
+    tokio::join!(
+        until_shutdown,
+        http.serve(by_http),
+        serving_rdma,
+        console::serve(gateway, console, by_console)
+    );
+    drop((backups, lifecycle, repacker, events));
+}
+
+/// Resolves when the gateway is to end: after SIGTERM, not before load balancers had the time to turn away, or it is asked again.
+async fn drained(gateway: &Gateway, drain: Duration, signals: &mut ShutdownSignals) {
+    let how = signals.recv().await;
+    gateway.turn_away();
+    if how == Shutdown::Immediate || drain.is_zero() {
+        return;
+    }
+    tracing::info!(?drain, "the gateway is not ready any more, and serves on for so long before it ends");
+    tokio::select! {
+        () = sleep(drain) => {}
+        _ = signals.recv() => {}
+    }
+}
+
+/// Traces requests, where that is wanted.
+fn tracer(file: &GatewayFile) -> Result<Tracer> {
+    match &file.tracing {
+        Some(section) => Ok(Tracer::open(section.config(&name(file)))?),
+        None => Ok(Tracer::default()),
+    }
+}
+
+/// What the cluster calls it.
+fn name(file: &GatewayFile) -> String {
+    let host = || rustix::system::uname().nodename().to_string_lossy().into_owned();
+    file.name.clone().unwrap_or_else(|| format!("{}/{}", host(), file.listen))
+}
+
+/// Opened before the gateway has a lease: one that cannot log has disturbed nobody. Where there is a console, it shows the last requests.
+fn audit_log(file: &GatewayFile) -> Result<AuditLog> {
+    let log = match &file.audit {
+        Some(section) => AuditLog::open(section.config()?)?,
+        None => AuditLog::default(),
+    };
+    Ok(if file.console.is_some() { log.remembering() } else { log })
+}
+
+fn gateway_config(file: &GatewayFile, encoder: &Encoder) -> Result<GatewayConfig> {
+    Ok(GatewayConfig {
+        name: name(file),
+        pool_bytes: file.pool.as_usize(),
+        cache_bytes: file.cache.as_usize(),
+        codec: encoder.codec(),
+        etag: etag(&file.etag)?,
+        fabric: file.fabric.parse()?,
+        node_down_after: Duration::from_millis(file.node_down_after_ms),
+        lifecycle_day: lifecycle_day(file.lifecycle_day)?,
+        encryption: encryption(file),
+        events: EventsConfig {
+            region: file.region.clone(),
+            targets: file.events.iter().map(EventsSection::target).collect::<Result<_>>()?,
+        },
+        keys: KeysConfig {
+            masters: master_keys(file.master_key_file.as_deref())?,
+            region: file.region.clone(),
+            services: services(&file.kms)?,
+        },
+        ..GatewayConfig::new(
+            file.cluster.cluster_id()?,
+            file.cluster.cluster_key()?,
+            file.cluster.metadata.clone(),
+        )
+    })
+}
+
+/// What is encrypted unasked, and where clients' keys are taken.
+fn encryption(file: &GatewayFile) -> EncryptionRules {
+    if file.sse_c_without_tls && file.tls.is_none() {
+        tracing::warn!(
+            "sse_c_without_tls = true: clients' encryption keys (SSE-C) are taken over plain HTTP, where anybody on the way can read them. \
+             Use it for tests, or behind a proxy that speaks TLS"
+        );
+    }
+    EncryptionRules { by_default: file.encrypt, customer_keys_in_plain: file.sse_c_without_tls }
+}
+
+/// How long a day of lifecycle rules is.
+pub fn lifecycle_day(day: Period) -> Result<Duration> {
+    if day.0 < LIFECYCLE_DAY_MIN || day.0 > defaults::lifecycle_day().0 {
+        bail!("lifecycle_day = {day}: it is 1s to 24h long; leave it out, unless you try lifecycle rules");
+    }
+    Ok(day.0)
+}
+
+/// S3 over RDMA, where it is wanted.
+fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
+    if file.rdma_listen.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(RdmaConfig {
+        region: file.region.clone(),
+        memory_bytes: file.rdma_memory.as_usize().saturating_sub(token_bytes(file)?),
+        encryption: file.rdma_encryption,
+        ..RdmaConfig::new(Fabric::Auto.endpoints(&file.rdma_listen).context("rdma_listen")?)
+    }))
+}
+
+/// What of `rdma_memory` is for bodies that HTTP headers steer: nothing where there is no RDMA device to move them.
+fn token_bytes(file: &GatewayFile) -> Result<usize> {
+    let bytes = file.rdma_token_memory.as_usize();
+    if file.rdma_listen.is_empty() || bytes == 0 || Provider::Verbs.available().is_err() {
+        return Ok(0);
+    }
+    if bytes + DOOR_BYTES_MIN > file.rdma_memory.as_usize() {
+        bail!(
+            "rdma_token_memory is a part of rdma_memory, of which 16 MiB or more are left to the native protocol: raise rdma_memory, or lower \
+             rdma_token_memory (0 turns it off)"
+        );
+    }
+    Ok(bytes)
+}
+
+/// Bodies that go by RDMA, steered by HTTP headers: none, where S3 is not served over RDMA.
+fn token_config(file: &GatewayFile) -> Result<TokenConfig> {
+    if file.rdma_listen.is_empty() {
+        return Ok(TokenConfig::default());
+    }
+    token_bytes(file)?;
+    let places = Fabric::Auto.endpoints(&file.rdma_listen).context("rdma_listen")?;
+    let listened = places.iter().find_map(|place| match &place.endpoint {
+        Endpoint::Verbs(address) if !address.ip().is_unspecified() => Some(address.ip()),
+        Endpoint::VerbsHost(name) => {
+            to_listen(&HostPort::Name(name.clone())).ok().map(|address| address.ip())
+        }
+        _ => None,
+    });
+    let address = file.rdma_address.as_deref().map(parse_ip).transpose().context("rdma_address")?;
+    // Also where there is no device: requests are told so then, instead of being told that nobody wants it.
+    let memory_bytes = file.rdma_token_memory.as_usize();
+    let default = TokenConfig::default();
+    let dc_key = file.rdma_dc_key.unwrap_or(default.dc_key);
+    Ok(TokenConfig { memory_bytes, address: address.or(listened), dc_key, ..default })
+}
+
+fn http_config(file: &GatewayFile) -> Result<HttpConfig> {
+    Ok(HttpConfig {
+        listen: to_listen_for_others(&file.listen).context("listen")?,
+        region: file.region.clone(),
+        domain: file.domain.clone(),
+        sigv2: match file.sigv2.as_str() {
+            "off" => SigV2::Off,
+            "presigned" => SigV2::Presigned,
+            "on" => SigV2::On,
+            other => bail!("sigv2 = {other:?}: it is off, presigned or on"),
+        },
+        connections_max: file.connections_max,
+        tls: file.tls.clone(),
+        local_identity_providers: file.local_identity_providers,
+        identity_providers: crate::config::identity_providers(&file.identity_providers)?,
+        proxies: file.proxies.as_ref().map(ProxiesSection::proxies).transpose()?.unwrap_or_default(),
+        tokens: token_config(file)?,
+        bucket_logs_every: bucket_logs_every(file.bucket_logs_every)?,
+        ..HttpConfig::default()
+    })
+}
+
+fn bucket_logs_every(period: Period) -> Result<Duration> {
+    if period.0 < BUCKET_LOGS_EVERY_MIN {
+        bail!("bucket_logs_every = {period}: it is 1s or more");
+    }
+    Ok(period.0)
+}
+
+/// What ETags are, by that name.
+pub fn etag(name: &str) -> Result<EtagKind> {
+    match name {
+        "md5" => Ok(EtagKind::Md5),
+        "fast" => Ok(EtagKind::Fast),
+        other => bail!("etag = {other:?}: it is md5 (what clients expect) or fast"),
+    }
+}

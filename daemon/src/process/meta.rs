@@ -1,0 +1,191 @@
+//! `tenfour meta`: one replica of the metadata service.
+
+use super::readiness::Readiness;
+use super::{
+    ProcessArguments, allow_descriptors, announce_ready, caught_up, logging, replicas, shutdown_signal,
+};
+use crate::config::{self, Credentials, MetaFile};
+use crate::hosts::to_listen_for_others;
+use crate::joining::hand_out;
+use crate::mounts::require_mounted;
+use anyhow::{Context, Result, bail};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::time::Duration;
+use tenfour_metadata::restore::is_vacant;
+use tenfour_metadata::{MetadataServer, MetadataServerConfig, index_groups};
+use tenfour_metadata_client::MetadataConfig;
+use tenfour_metadata_client::api::User;
+use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
+use tenfour_metadata_client::folder::create_private;
+use tenfour_types::HostPort;
+
+/// Descriptors of a group that indexes objects: its store keeps up to 900 files open.
+const DESCRIPTORS_PER_GROUP: usize = 950;
+
+/// Descriptors of a replica's groups: those of the founding, those that have come by splits, and the next one.
+pub fn descriptors(file: &MetaFile) -> usize {
+    let groups = index_groups(&file.folder).max(usize::from(file.index_groups));
+    (groups + 1).min(usize::from(INDEX_GROUPS_MAX)) * DESCRIPTORS_PER_GROUP
+}
+
+/// Runs the replica until it is asked to end, or until its Raft core or store died.
+pub async fn run(arguments: ProcessArguments) -> Result<()> {
+    let (path, file) = arguments.file::<MetaFile>()?;
+    let (readiness, address) = (Readiness::new(), file.ready_listen.clone());
+    tokio::select! {
+        biased;
+        Err(error) = readiness.serve(address.as_ref()) => Err(error),
+        ended = run_replica(arguments, path, file, &readiness) => ended,
+    }
+}
+
+async fn run_replica(
+    arguments: ProcessArguments,
+    path: PathBuf,
+    mut file: MetaFile,
+    readiness: &Readiness,
+) -> Result<()> {
+    logging::follow(&arguments, &file)?;
+    file.cluster.set_for_process();
+    allow_descriptors(descriptors(&file));
+    if is_vacant(&file.folder).unwrap_or(false) {
+        require_mounted(&file.folder)?;
+    }
+    if let Err(error) = create_private(&file.folder) {
+        let folder = file.folder.display();
+        tracing::warn!(%folder, %error, "others may be able to read the folder, and users' secret keys in it");
+    }
+    let notes = founding_notes(&path, &file.folder);
+    // Whoever founded the cluster need not keep the file, nor take `bootstrap` out.
+    let may_found = file.bootstrap && !notes.iter().any(|note| note.exists());
+    let mut config = server_config(&file, may_found)?;
+    config.founding_notes = notes.into();
+    config.learned = config::known_replicas(&path, &file.cluster.id);
+    config.hand_out = Some(hand_out(path.clone(), file.clone()));
+    let peers = MetadataConfig::new(
+        config.cluster,
+        config.cluster_key.clone(),
+        config.peers.values().cloned().collect(),
+    );
+    let mut ending = pin!(shutdown_signal(arguments.end_with_stdin));
+    // It may wait for others for as long as they are away.
+    let server = tokio::select! {
+        asked = ending.as_mut() => return asked,
+        server = MetadataServer::start(config) => server.context("the metadata replica cannot start")?,
+    };
+    announce_ready();
+    let own = file.peers.get(&file.id.to_string()).unwrap_or(&file.listen);
+    if let Some(old) = file.replaces {
+        file.cluster.add_known_replicas(&path);
+        tokio::spawn(replicas::take_place(file.cluster.clone(), own.clone(), old));
+    }
+    let fatal = tokio::select! {
+        asked = ending => { asked?; None }
+        reason = server.fatal() => Some(reason),
+        never = replicas::note_of(&server, &path, &file.cluster.id) => match never {},
+        never = caught_up::monitor(&peers, own, readiness), if file.ready_listen.is_some() => match never {},
+    };
+    readiness.set(Err("stopping".to_owned()));
+    server.shutdown().await;
+    fatal.map_or(Ok(()), |reason| bail!("the replica must be started again: {reason}"))
+}
+
+/// Where the replica with this configuration file and folder notes that the cluster was founded: beside each.
+pub fn founding_notes(config: &Path, folder: &Path) -> [PathBuf; 2] {
+    [config, folder].map(|place| {
+        let mut name = place.file_name().unwrap_or_default().to_owned();
+        name.push(".founded");
+        place.with_file_name(name)
+    })
+}
+
+fn server_config(file: &MetaFile, may_found: bool) -> Result<MetadataServerConfig> {
+    let number = |(number, address): (&String, &HostPort)| {
+        let number =
+            number.parse::<u64>().with_context(|| format!("peers: {number:?} is not a replica's number"))?;
+        Ok((number, address.clone()))
+    };
+    if file.node_out_after_ms > 0 && file.node_out_after_ms < file.node_down_after_ms {
+        bail!(
+            "node_out_after_ms = {} is less than node_down_after_ms = {}: a node is down before it is out; raise it, or set 0 for never",
+            file.node_out_after_ms,
+            file.node_down_after_ms
+        );
+    }
+    let credentials = file.credentials_file.as_ref().filter(|_| may_found);
+    let root_user = credentials.map(|path| config::read::<Credentials>(path)).transpose()?;
+    let peers = file.peers.iter().map(number).collect::<Result<BTreeMap<_, _>>>()?;
+    let (cluster, key) = (file.cluster.cluster_id()?, file.cluster.cluster_key()?);
+    let listen = to_listen_for_others(&file.listen).context("listen")?;
+    Ok(MetadataServerConfig {
+        index_groups: file.index_groups,
+        bootstrap: file.bootstrap,
+        replace_lost: file.replace_lost,
+        root_user: root_user.map(|keys| User {
+            access_key: keys.access_key,
+            secret_key: keys.secret_key,
+            display_name: "root".to_owned(),
+            enabled: true,
+            root: true,
+        }),
+        node_suspect_after: suspect_after(file),
+        node_down_after: Duration::from_millis(file.node_down_after_ms),
+        node_out_after: unless_never(file.node_out_after_ms),
+        gateway_out_after: unless_never(file.gateway_out_after_ms),
+        log_archive_bytes: file.log_archive.0,
+        ..MetadataServerConfig::new(file.id, cluster, key, peers, listen, file.folder.clone())
+    })
+}
+
+fn unless_never(after_ms: u64) -> Option<Duration> {
+    (after_ms > 0).then(|| Duration::from_millis(after_ms))
+}
+
+/// Half the time until it is down, unless said otherwise.
+fn suspect_after(file: &MetaFile) -> Duration {
+    Duration::from_millis(file.node_suspect_after_ms.unwrap_or(file.node_down_after_ms / 2))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Of a replica in this folder, beside which its key is.
+    fn file(folder: &Path) -> MetaFile {
+        let key = folder.with_extension("key");
+        crate::files::write_private_text(&key, &"5e".repeat(32)).unwrap();
+        let text = format!(
+            "id = 1\nlisten = '127.0.0.1:9101'\nfolder = '{}'\ncredentials_file = '/nowhere'\npeers = {{}}\n\
+             [cluster]\nid = '{}'\nkey_file = '{}'\nmetadata = []\n",
+            folder.display(),
+            "00".repeat(16),
+            key.display()
+        );
+        toml::from_str(&text).unwrap()
+    }
+
+    #[test]
+    fn groups_that_came_by_splits_open_files_too() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = file(&folder.path().join("meta"));
+        assert_eq!(descriptors(&file), 3 * DESCRIPTORS_PER_GROUP, "two, and room for a split");
+        for group in 1..=7 {
+            std::fs::create_dir_all(file.folder.join(format!("group-{group}"))).unwrap();
+        }
+        std::fs::create_dir(file.folder.join("log")).unwrap();
+        assert_eq!(descriptors(&file), 8 * DESCRIPTORS_PER_GROUP);
+        let many = MetaFile { index_groups: INDEX_GROUPS_MAX, ..file };
+        assert_eq!(descriptors(&many), usize::from(INDEX_GROUPS_MAX) * DESCRIPTORS_PER_GROUP);
+    }
+
+    #[test]
+    fn the_root_users_keys_are_read_by_who_founds_the_cluster_alone() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut file = file(&folder.path().join("meta"));
+        file.bootstrap = true;
+        server_config(&file, false).unwrap();
+        assert!(server_config(&file, true).err().unwrap().to_string().contains("/nowhere"));
+    }
+}

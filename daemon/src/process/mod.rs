@@ -1,0 +1,173 @@
+//! One process of a cluster: a metadata replica, a node or a gateway, from its configuration file to its orderly end.
+
+mod caught_up;
+pub mod codec;
+pub mod console;
+mod counter_socket;
+pub mod departed;
+mod duplicate_id;
+pub mod gateway;
+mod logging;
+pub mod meta;
+pub mod node;
+mod readiness;
+mod registration;
+mod replicas;
+mod showing;
+mod targets;
+mod unconfigured_targets;
+mod waiting;
+mod without_metadata;
+
+pub use targets::room_for;
+
+use crate::config::{ProcessFile, file_of, read_part};
+use anyhow::Result;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::future::Future;
+use std::io::Write;
+use std::path::PathBuf;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::oneshot;
+
+/// What a child prints when it serves.
+pub const READY_LINE: &str = "tenfour: ready";
+/// Descriptors of any process for connections to others, those that are about to close among them.
+pub const DESCRIPTORS_BESIDE: usize = 1024;
+
+/// How a process is run.
+#[derive(clap::Args, Clone, Debug)]
+pub struct ProcessArguments {
+    /// Its configuration file, or one for all hosts of the cluster (TOML; docs/operations/configuration.md lists every option).
+    /// By default /etc/tenfour/meta.toml, node.toml or gateway.toml; where there is none, /etc/tenfour/cluster.toml.
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Which host of a file for all hosts this is; the one that is called like this machine by default.
+    #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
+    pub host: Option<String>,
+    /// End when standard input is closed: for a supervisor that must not leave children behind.
+    #[arg(long, hide = true)]
+    pub end_with_stdin: bool,
+}
+
+impl ProcessArguments {
+    /// Where its configuration is, and what it says.
+    fn file<T: ProcessFile>(&self) -> Result<(PathBuf, T)> {
+        let path = self.config.clone().map_or_else(|| file_of(T::ROLE), Ok)?;
+        let file = read_part(&path, self.host.as_deref())?;
+        Ok((path, file))
+    }
+}
+
+/// A tokio runtime for a process, then `body` on it.
+pub fn run(workers: usize, body: impl Future<Output = Result<()>>) -> Result<()> {
+    let mut builder = match workers {
+        0 | 1 => tokio::runtime::Builder::new_current_thread(),
+        _ => tokio::runtime::Builder::new_multi_thread(),
+    };
+    let runtime = builder.worker_threads(workers.max(1)).enable_all().build()?;
+    let outcome = runtime.block_on(body);
+    runtime.shutdown_timeout(std::time::Duration::from_secs(2));
+    outcome
+}
+
+/// Lets the process open as many files as it may, which many systems keep at 1,024 unless it asks for more. Says so when that is less than
+/// `own` and what connections to the rest of the cluster take.
+fn allow_descriptors(own: usize) {
+    let most = getrlimit(Resource::Nofile).maximum;
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most }) {
+        tracing::warn!(%error, "the limit of open files cannot be raised");
+    }
+    let needed = (own + DESCRIPTORS_BESIDE) as u64;
+    if let Some(most) = most.filter(|most| *most < needed) {
+        tracing::warn!(
+            most,
+            needed,
+            "this process may not open as many files as it can need: raise its hard limit"
+        );
+    }
+}
+
+/// Tells the supervisor that requests are served from now on. Errors are ignored: without a supervisor, standard output may be a log on a full
+/// disk.
+pub fn announce_ready() {
+    let _ = writeln!(std::io::stdout(), "{READY_LINE}");
+}
+
+/// How a process is asked to end.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Shutdown {
+    /// SIGTERM, as service managers send it: others go on, and may have to turn elsewhere first.
+    Graceful,
+    /// SIGINT, or the supervisor's end of standard input: somebody waits for the end of everything.
+    Immediate,
+}
+
+/// Listens for requests to end this process.
+pub struct ShutdownSignals {
+    interrupt: Signal,
+    terminate: Signal,
+    stdin_closed: Option<oneshot::Receiver<()>>,
+}
+
+impl ShutdownSignals {
+    /// From now on signals do not end the process by themselves.
+    pub fn listen(end_with_stdin: bool) -> Result<Self> {
+        let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let stdin_closed = end_with_stdin.then(|| {
+            let (closed, stdin_closed) = oneshot::channel();
+            // A thread of its own: reading standard input cannot be cancelled, and must not hold up the runtime's end.
+            std::thread::spawn(move || {
+                let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+                let _ = closed.send(());
+            });
+            stdin_closed
+        });
+        Ok(Self { interrupt, terminate, stdin_closed })
+    }
+
+    /// Resolves when it is asked, or was since the last time.
+    pub async fn recv(&mut self) -> Shutdown {
+        let closed = async {
+            match self.stdin_closed.as_mut() {
+                Some(closed) => drop(closed.await),
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            _ = self.interrupt.recv() => Shutdown::Immediate,
+            _ = self.terminate.recv() => Shutdown::Graceful,
+            () = closed => {
+                self.stdin_closed = None;
+                Shutdown::Immediate
+            }
+        }
+    }
+}
+
+/// Resolves when the process is asked to end: SIGINT, SIGTERM, or the supervisor's end of standard input.
+pub async fn shutdown_signal(end_with_stdin: bool) -> Result<()> {
+    ShutdownSignals::listen(end_with_stdin)?.recv().await;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::{GatewayFile, MetaFile, NodeFile};
+    use serde::de::DeserializeOwned;
+
+    #[test]
+    fn the_examples_for_operators_are_valid() {
+        fn example<T: DeserializeOwned>(process: &str) -> T {
+            let manual = include_str!("../../../docs/operations/configuration.md");
+            let (_, section) = manual.split_once(&format!("## `tenfour {process}`")).expect("its section");
+            let text = section.split("```").nth(1).and_then(|text| text.strip_prefix("toml"));
+            toml::from_str(text.expect("an example")).expect(process)
+        }
+        let (meta, node, gateway): (MetaFile, NodeFile, GatewayFile) =
+            (example("meta"), example("node"), example("gateway"));
+        for section in [meta.cluster, node.cluster, gateway.cluster] {
+            assert!(section.cluster_id().is_ok());
+        }
+    }
+}

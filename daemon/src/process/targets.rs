@@ -1,0 +1,218 @@
+//! Which target each configured folder is.
+//!
+//! The metadata service, not the disk, says whether a target is new: an empty folder is never taken for one that it knows. With
+//! `replace_lost` such a folder becomes another target, in the place of the one that was lost with it: metadata gives its id, and
+//! the folder says which it is from then on. The same becomes of a folder whose superblock is damaged; what is left in it is kept beside it.
+
+use crate::config::{NodeFile, TargetSection};
+use crate::files::size_bytes;
+use crate::mounts::require_mounted;
+use anyhow::{Context, Result, bail};
+use std::ffi::OsString;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::ClusterCommand;
+use tenfour_metadata_client::api::cluster::ClusterDone;
+use tenfour_node::TargetConfig;
+use tenfour_node::store::{SUPERBLOCK, superblock_of};
+use tenfour_placement::ClusterMap;
+use tenfour_report::units::ByteSize;
+use tenfour_types::{NodeId, TargetId};
+
+/// A configured folder, and the target that it is, or is to become.
+pub struct ConfiguredTarget<'a> {
+    /// As configured.
+    pub section: &'a TargetSection,
+    /// The target.
+    pub id: TargetId,
+    /// The folder is a mount point, and what was left in it at the start is in the way of another target.
+    pub(super) is_blocked: bool,
+}
+
+impl ConfiguredTarget<'_> {
+    /// As the node is started with it. An id that metadata does not know was never in use.
+    pub fn config(&self, map: &ClusterMap) -> TargetConfig {
+        TargetConfig {
+            id: self.id,
+            folder: self.section.folder.clone(),
+            capacity_bytes: self.section.capacity.0,
+            create: !map.targets.contains_key(&self.id),
+        }
+    }
+
+    /// Its share of the data: its capacity in GiB.
+    pub fn weight(&self) -> u32 {
+        (self.section.capacity.0 >> 30).clamp(1, u64::from(u32::MAX)) as u32
+    }
+
+    /// Whether its folder was lost and is to hold another target: a new start makes that one.
+    pub fn is_to_be_replaced(&self) -> bool {
+        let folder = &self.section.folder;
+        let is_in_the_way = || self.is_blocked && holds_remains(folder).unwrap_or(true);
+        self.section.replace_lost
+            && matches!(superblock_of(folder), Ok(None))
+            && !is_in_the_way()
+            && require_mounted(folder).is_ok()
+    }
+}
+
+/// Finds out which target each folder is; asks metadata for the ids of those that take a lost one's place. New ones whose disks seem not to be
+/// mounted are left out.
+pub async fn configured_targets<'a>(
+    file: &'a NodeFile,
+    map: &ClusterMap,
+    metadata: &Metadata,
+) -> Result<Vec<ConfiguredTarget<'a>>> {
+    if file.targets.is_empty() {
+        bail!("the node has no [[target]]");
+    }
+    let (mut targets, mut unmounted) = (Vec::with_capacity(file.targets.len()), None);
+    for section in &file.targets {
+        let target = resolve(file, section, map, metadata).await?;
+        if !map.targets.contains_key(&target.id)
+            && let Err(error) = check_new(section)
+        {
+            tracing::error!(target_id = %target.id, "a new target is not made: {error:#}");
+            unmounted = Some(error);
+            continue;
+        }
+        targets.push(target);
+    }
+    match unmounted {
+        Some(error) if targets.is_empty() => Err(error),
+        _ => Ok(targets),
+    }
+}
+
+/// Fails if the disk of a target that the cluster does not know yet seems not to be mounted.
+fn check_new(section: &TargetSection) -> Result<()> {
+    if !section.folder.join(SUPERBLOCK).exists() {
+        require_mounted(&section.folder)?;
+    }
+    if section.replace_lost { Ok(()) } else { room_for(&section.folder, section.capacity) }
+}
+
+/// Refuses a capacity that the folder's file system cannot have: a disk that is not mounted leaves its folder on the system's. One that holds
+/// a target is there.
+pub fn room_for(folder: &Path, capacity: ByteSize) -> Result<()> {
+    let Some(size) = folder.ancestors().find_map(|above| size_bytes(above).ok()) else { return Ok(()) };
+    // A capacity may be that of the bare disk, of which the file system takes a little. Some file systems do not tell their size.
+    if size > 0 && capacity.0 / 8 * 7 > size && !folder.join(SUPERBLOCK).exists() {
+        bail!(
+            "capacity = {capacity}, and the file system of {} has {} in all: is its disk mounted? Mount it, or lower the capacity, and start \
+             the node again",
+            folder.display(),
+            ByteSize(size)
+        );
+    }
+    Ok(())
+}
+
+async fn resolve<'a>(
+    file: &NodeFile,
+    section: &'a TargetSection,
+    map: &ClusterMap,
+    metadata: &Metadata,
+) -> Result<ConfiguredTarget<'a>> {
+    let (node, configured) = (NodeId(file.id), TargetId(section.id));
+    let target = |id| ConfiguredTarget { section, id, is_blocked: false };
+    if !section.replace_lost {
+        return Ok(target(configured));
+    }
+    let shown = section.folder.display();
+    match superblock_of(&section.folder) {
+        Ok(Some(found)) if found.cluster == file.cluster.cluster_id()? && found.node == node => {
+            return Ok(target(found.target));
+        }
+        // An unmounted disk is waited for, not replaced.
+        Ok(None) if map.targets.contains_key(&configured) && require_mounted(&section.folder).is_ok() => {}
+        // What is wrong with it is said when it is opened.
+        _ => return Ok(target(configured)),
+    }
+    let command = ClusterCommand::ReplaceTarget { node, target: configured };
+    match metadata.cluster(command).await.context("no target can be made in the place of a lost one")? {
+        Ok(ClusterDone::Target(id)) => match set_aside(&section.folder) {
+            Ok(()) => {
+                tracing::warn!(%configured, %id, folder = %shown, "the folder was lost: it becomes another target");
+                Ok(target(id))
+            }
+            Err(error) if matches!(error.kind(), ErrorKind::ResourceBusy | ErrorKind::CrossesDevices) => {
+                tracing::error!(
+                    %configured, folder = %shown, %error,
+                    "the target is lost, and stays out of service until what is left in its folder, a mount point, is moved away or deleted"
+                );
+                Ok(ConfiguredTarget { is_blocked: true, ..target(configured) })
+            }
+            Err(error) => Err(error).with_context(|| format!("cannot move what is left in {shown} aside")),
+        },
+        Ok(other) => bail!("metadata answered {other:?} to the replacement of {configured}"),
+        Err(refusal) => bail!("target {configured} in {shown} cannot be replaced: {refusal}"),
+    }
+}
+
+/// Whether more of a target is left in the folder than the superblock that a new one begins with. What a file system puts there is none of it.
+fn holds_remains(folder: &Path) -> io::Result<bool> {
+    let names = match fs::read_dir(folder) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+        entries => entries?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<OsString>>>()?,
+    };
+    Ok(names.iter().any(|name| name != SUPERBLOCK && name != "lost+found"))
+}
+
+/// Moves the folder of a lost target to `FOLDER.lost`, if something is left in it; when that is taken, to `FOLDER.lost-2` and so on: what was
+/// left an earlier time may be the only copy of something.
+fn set_aside(folder: &Path) -> io::Result<()> {
+    if !holds_remains(folder)? {
+        return Ok(());
+    }
+    let name = folder.file_name().unwrap_or_default().to_string_lossy();
+    let mut aside = folder.with_file_name(format!("{name}.lost"));
+    for number in 2.. {
+        if !aside.try_exists()? {
+            break;
+        }
+        aside = folder.with_file_name(format!("{name}.lost-{number}"));
+    }
+    fs::rename(folder, aside)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_folder_is_too_small_only_for_a_target_that_is_not_there_yet() {
+        let (place, capacity) = (tempfile::tempdir().unwrap(), ByteSize(1 << 60));
+        let folder = place.path().join("target");
+        assert!(room_for(&folder, capacity).is_err());
+        assert!(room_for(Path::new("/proc"), capacity).is_ok(), "its size is not known");
+        fs::create_dir(&folder).unwrap();
+        fs::write(folder.join(SUPERBLOCK), "it was made before the capacity was changed").unwrap();
+        assert!(room_for(&folder, capacity).is_ok());
+    }
+
+    #[test]
+    fn what_is_left_of_a_target_is_set_aside_each_time_and_nothing_of_it_goes() {
+        let place = tempfile::tempdir().unwrap();
+        let folder = place.path().join("target");
+        set_aside(&folder).unwrap();
+        let lives = ["target.lost", "target.lost-2", "target.lost-3"];
+        for life in lives {
+            fs::create_dir(&folder).unwrap();
+            fs::write(folder.join(SUPERBLOCK), life).unwrap();
+            set_aside(&folder).unwrap();
+            assert!(folder.exists(), "a new target was being made");
+            fs::create_dir(folder.join("lost+found")).unwrap();
+            set_aside(&folder).unwrap();
+            assert!(folder.exists(), "a new file system");
+            fs::write(folder.join("segment-1"), life).unwrap();
+            set_aside(&folder).unwrap();
+            assert!(!folder.exists());
+        }
+        for life in lives {
+            assert_eq!(fs::read_to_string(place.path().join(life).join("segment-1")).unwrap(), life);
+        }
+    }
+}

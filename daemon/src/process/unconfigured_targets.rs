@@ -1,0 +1,145 @@
+//! Targets of a node that its file no longer names: their disks were lost, and what took their place has an id of its own.
+//!
+//! They are given up as late as disks that do not come: the file may be wrong, and a target that was called lost is never trusted again.
+
+use super::targets::ConfiguredTarget;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::cluster::DiskOut;
+use tenfour_node::Node;
+use tenfour_placement::{ClusterMap, Target, TargetState};
+use tenfour_types::shard_service::TargetStatus;
+use tenfour_types::{NodeId, Scaled, TargetId};
+
+/// Targets that the file does configure: it names them, or their folder. A folder in which one target took the
+/// place of another says only itself which it holds: while one of these cannot be read, it may be any.
+pub fn kept(targets: &[ConfiguredTarget<'_>], node: &Node, map: &ClusterMap) -> BTreeSet<TargetId> {
+    let lost = node.poisoned().borrow().clone();
+    let is_unread = |target: &ConfiguredTarget<'_>| {
+        target.section.replace_lost && node.target(target.id).is_none() && !lost.contains(&target.id)
+    };
+    let any = map.targets.keys().filter(|_| targets.iter().any(is_unread)).copied();
+    targets.iter().map(|target| target.id).chain(node.misplaced()).chain(any).collect()
+}
+
+/// Since when this process misses each of them.
+pub struct UnconfiguredTargets {
+    node: NodeId,
+    missed_since: BTreeMap<TargetId, Instant>,
+    patience: Duration,
+}
+
+impl UnconfiguredTargets {
+    /// None yet; they are lost after so long.
+    pub fn new(node: NodeId, patience: Duration) -> Self {
+        Self { node, missed_since: BTreeMap::new(), patience }
+    }
+
+    /// Those that are lost by now, of a map in which the node is registered as it is.
+    pub fn lost(&mut self, map: &ClusterMap, kept: &BTreeSet<TargetId>) -> Vec<TargetId> {
+        let Self { node, missed_since, patience } = self;
+        missed_since.retain(|id, _| !kept.contains(id));
+        let is_left_out = |(id, target): &(&TargetId, &Target)| {
+            target.node == *node && target.state != TargetState::Poisoned && !kept.contains(id)
+        };
+        let mut is_lost = |id: &TargetId| {
+            let since = missed_since.entry(*id).or_insert_with(|| {
+                tracing::error!(
+                    target_id = %id,
+                    after = ?patience.scaled(),
+                    "the node's file does not name this target, which the cluster counts among the node's: after this time it is lost, and its \
+                     shards are rebuilt elsewhere; if its disk is still there, name it in the file again before that, and restart the node"
+                );
+                Instant::now()
+            });
+            since.elapsed() >= patience.scaled()
+        };
+        map.targets.iter().filter(is_left_out).map(|(id, _)| *id).filter(|id| is_lost(id)).collect()
+    }
+
+    /// What is said of those.
+    pub fn disks_out(&self) -> impl Iterator<Item = DiskOut> {
+        let why = "the node's file does not name it";
+        self.missed_since.keys().map(move |id| DiskOut {
+            target: *id,
+            why: why.to_owned(),
+            ..DiskOut::default()
+        })
+    }
+
+    /// How the cluster is told of those that are missed, lost or not yet.
+    pub fn statuses(&self) -> impl Iterator<Item = TargetStatus> {
+        let gone = |target: &TargetId| TargetStatus {
+            target: *target,
+            healthy: false,
+            shards: 0,
+            used_bytes: 0,
+            capacity_bytes: 0,
+            flushes: 0,
+        };
+        self.missed_since.keys().map(gone)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::TargetSection;
+    use tenfour_node::store::SUPERBLOCK;
+    use tenfour_node::{NodeConfig, TargetConfig};
+    use tenfour_rdma::{ClusterKey, Endpoint};
+    use tenfour_report::units::ByteSize;
+    use tenfour_types::ClusterId;
+
+    #[test]
+    fn a_disk_that_got_another_id_is_lost_under_its_old_one_and_not_at_once() {
+        let target = |node, state| Target { node: NodeId(node), weight: 1, state };
+        let map = ClusterMap {
+            targets: BTreeMap::from([
+                (TargetId(1), target(1, TargetState::Up)),
+                (TargetId(2), target(2, TargetState::Up)),
+                (TargetId(3), target(1, TargetState::Poisoned)),
+                (TargetId(15), target(1, TargetState::Held)),
+            ]),
+            ..ClusterMap::default()
+        };
+        let kept = BTreeSet::from([TargetId(15)]);
+        let mut left_out = UnconfiguredTargets::new(NodeId(1), Duration::from_secs(3600));
+        assert_eq!(left_out.lost(&map, &kept), []);
+        let told: Vec<_> = left_out.statuses().map(|status| (status.target, status.healthy)).collect();
+        assert_eq!(told, [(TargetId(1), false)], "it is missed at once");
+        assert_eq!(UnconfiguredTargets::new(NodeId(1), Duration::ZERO).lost(&map, &kept), [TargetId(1)]);
+        let all = map.targets.keys().copied().collect();
+        assert_eq!(
+            (left_out.lost(&map, &all), left_out.statuses().count()),
+            (vec![], 0),
+            "it was found elsewhere"
+        );
+    }
+
+    #[tokio::test]
+    async fn a_folder_that_cannot_be_read_may_hold_any_target_that_took_the_place_of_another() {
+        let place = tempfile::tempdir().unwrap();
+        let target = |id, name: &str, create| {
+            let folder = place.path().join(name);
+            TargetConfig { id: TargetId(id), folder, capacity_bytes: 128 << 20, create }
+        };
+        let mut config = NodeConfig::new(ClusterId([4; 16]), ClusterKey::generate(), NodeId(1));
+        config.fabric = vec![Endpoint::Shm(place.path().join("fabric.sock")).into()];
+        config.targets = vec![target(1, "unread", false), target(2, "good", true)];
+        std::fs::create_dir_all(config.targets[0].folder.join(SUPERBLOCK)).unwrap();
+        std::fs::create_dir(&config.targets[1].folder).unwrap();
+        let node = Node::start(config).await.unwrap();
+        let given = Target { node: NodeId(1), weight: 1, state: TargetState::Up };
+        let map =
+            ClusterMap { targets: BTreeMap::from([(TargetId(1_000_000), given)]), ..ClusterMap::default() };
+        for (replace_lost, lost) in [(true, vec![]), (false, vec![TargetId(1_000_000)])] {
+            let (folder, capacity) = (place.path().join("unread"), ByteSize(128 << 20));
+            let section = TargetSection { id: 1, folder, capacity, replace_lost };
+            let targets = [ConfiguredTarget { section: &section, id: TargetId(1), is_blocked: false }];
+            let kept = kept(&targets, &node, &map);
+            assert_eq!(UnconfiguredTargets::new(NodeId(1), Duration::ZERO).lost(&map, &kept), lost);
+        }
+        node.shutdown().await;
+    }
+}

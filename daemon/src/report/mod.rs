@@ -1,0 +1,4 @@
+//! The counters and key status of this machine's gateways. [`tenfour_report`] covers the rest of the cluster.
+
+pub mod counters;
+pub mod keys;

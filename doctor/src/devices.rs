@@ -1,0 +1,48 @@
+//! The ports of this host's RDMA devices, as the fabric sees them too.
+
+use super::root::Root;
+pub use tenfour_rdma::{Port, PortKind as Kind};
+
+/// All of them.
+pub fn ports(root: &Root) -> Vec<Port> {
+    tenfour_rdma::ports(&root.path(""))
+}
+
+/// A card that is as it should be, at 10.0.0.4, for tests to spoil.
+#[cfg(test)]
+pub const HEALTHY: &[(&str, &str)] = &[
+    ("sys/class/infiniband_verbs/abi_version", "6"),
+    ("sys/class/misc/rdma_cm/abi_version", "4"),
+    ("sys/class/infiniband/mlx5_0/node_type", "1: CA"),
+    ("sys/class/infiniband/mlx5_0/device/vendor", "0x15b3"),
+    ("sys/class/infiniband/mlx5_0/device/iommu_group/type", "identity"),
+    ("sys/class/infiniband/mlx5_0/device/current_link_width", "16"),
+    ("sys/class/infiniband/mlx5_0/device/max_link_width", "16"),
+    ("sys/class/infiniband/mlx5_0/ports/1/link_layer", "Ethernet"),
+    ("sys/class/infiniband/mlx5_0/ports/1/state", "4: ACTIVE"),
+    ("sys/class/infiniband/mlx5_0/ports/1/phys_state", "5: LinkUp"),
+    ("sys/class/infiniband/mlx5_0/ports/1/rate", "200 Gb/sec (4X HDR)"),
+    ("sys/class/infiniband/mlx5_0/ports/1/gids/0", "fe80:0000:0000:0000:0ac0:ebff:fe12:3456"),
+    ("sys/class/infiniband/mlx5_0/ports/1/gids/1", "0000:0000:0000:0000:0000:ffff:0a00:0004"),
+    ("sys/class/infiniband/mlx5_0/ports/1/gids/2", "0000:0000:0000:0000:0000:0000:0000:0000"),
+    ("sys/class/infiniband/mlx5_0/ports/1/gid_attrs/types/0", "IB/RoCE v1"),
+    ("sys/class/infiniband/mlx5_0/ports/1/gid_attrs/types/1", "RoCE v2"),
+    ("sys/class/infiniband/mlx5_0/ports/1/gid_attrs/ndevs/0", "eth1"),
+    ("sys/class/net/eth1/mtu", "9000"),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::root::planted;
+    use std::net::IpAddr;
+
+    #[test]
+    fn a_card_is_read() {
+        let (_folder, root) = planted(HEALTHY);
+        let [port] = &ports(&root)[..] else { panic!("one port") };
+        assert_eq!((port.name().as_str(), port.kind, port.is_software), ("mlx5_0 (eth1)", Kind::Roce, false));
+        assert_eq!(port.gids.len(), 2);
+        assert_eq!(port.addresses().collect::<Vec<_>>(), ["10.0.0.4".parse::<IpAddr>().unwrap()]);
+    }
+}

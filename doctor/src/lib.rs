@@ -1,0 +1,263 @@
+//! `tenfour doctor`: what is wrong with a host, or with the path between two, before a cluster runs there over RDMA.
+//!
+//! Each check reads files below a [`Root`] and gives [`Finding`]s; none changes anything. What cannot be seen is said too.
+
+mod block_device;
+mod dcb;
+mod devices;
+mod disks;
+mod finding;
+mod limits;
+mod link;
+mod lossless;
+mod pair;
+mod pci;
+mod ports;
+mod processes;
+mod roles;
+mod root;
+mod system;
+
+use anyhow::Result;
+use dcb::Classes;
+use finding::{Finding, Verdict};
+use roles::Configured;
+use root::Root;
+use serde_json::json;
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use tenfour_daemon::exit::CheckFailed;
+use tenfour_daemon::hosts::parse_to_listen;
+
+/// Options of `tenfour doctor`.
+#[derive(clap::Args, Clone, Debug)]
+pub struct DoctorArguments {
+    /// The configuration of this host's processes: a file of one, or of all hosts. By default what is in /etc/tenfour.
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Which host of a file for all hosts this is; the one that is called like this machine by default.
+    #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
+    host: Option<String>,
+    /// Instead: check the path to another host, on which `tenfour doctor --serve` runs.
+    #[arg(long, value_name = "ADDRESS")]
+    peer: Option<String>,
+    /// Instead: answer `tenfour doctor --peer` of other hosts until Ctrl-C, at this address or at port 9301.
+    #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, default_missing_value = pair::SERVED_AT, conflicts_with = "peer",
+          value_parser = parse_to_listen)]
+    serve: Option<SocketAddr>,
+    /// Print the commands that mend what was found, and nothing else. None is run.
+    #[arg(long, conflicts_with = "serve")]
+    fix: bool,
+    /// Print JSON.
+    #[arg(long, conflicts_with_all = ["fix", "serve"])]
+    json: bool,
+    /// Fail on warnings too.
+    #[arg(long)]
+    strict: bool,
+    /// A folder that stands for `/`.
+    #[arg(long, value_name = "DIR", default_value = "/", hide = true)]
+    root: PathBuf,
+}
+
+/// Looks, says what it found, and fails if that stops a cluster.
+pub async fn run(arguments: DoctorArguments) -> Result<()> {
+    let root = Root::new(&arguments.root);
+    let read = Configured::read(arguments.config.as_deref(), arguments.host.as_deref());
+    let is_asked_for = arguments.config.is_some() || arguments.peer.is_some() || arguments.serve.is_some();
+    let (configured, mut findings) = match read {
+        Err(error) if !is_asked_for => (Configured::default(), vec![unread(&error)]),
+        read => (read?, Vec::new()),
+    };
+    if let Some(cluster) = &configured.cluster {
+        cluster.set_for_process();
+    }
+    if let Some(at) = arguments.serve {
+        return pair::serve(&root, &configured, at).await;
+    }
+    findings.extend(match &arguments.peer {
+        Some(peer) => pair::check(&root, &configured, peer).await?,
+        None => examine(&root, &configured, dcb::classes_of),
+    });
+    findings.sort_by_key(|finding| finding.verdict);
+    let text = match () {
+        () if arguments.json => as_json(&findings),
+        () if arguments.fix => as_commands(&findings),
+        () => as_text(&findings),
+    };
+    println!("{text}");
+    let worst = if arguments.strict { Verdict::Warning } else { Verdict::Stops };
+    if findings.iter().any(|finding| finding.verdict <= worst) { Err(CheckFailed.into()) } else { Ok(()) }
+}
+
+/// What is in /etc/tenfour and cannot be read: others than the cluster's own user may not. What else is wrong with it keeps the processes from starting.
+fn unread(error: &anyhow::Error) -> Finding {
+    let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<io::Error>());
+    let text = format!("{error:#}");
+    match causes.any(|cause| cause.kind() == io::ErrorKind::PermissionDenied) {
+        true => Finding::unseen("configuration", text),
+        false => Finding::stops("configuration", text),
+    }
+}
+
+/// All checks of one host; `ask` gives what a network interface does with classes of traffic.
+fn examine(root: &Root, configured: &Configured, ask: impl Fn(&str) -> io::Result<Classes>) -> Vec<Finding> {
+    let (ports, processes) = (devices::ports(root), processes::running(root));
+    let mut all = Vec::new();
+    if configured.roles.is_empty() {
+        let text = "no process is configured for this host: ports, disks and limits are not looked at (--config names a file)";
+        all.push(Finding::unseen("configuration", text));
+    }
+    all.extend(link::check(root, &ports, configured));
+    all.extend(lossless::check(root, &ports, configured.traffic_class(), ask));
+    all.extend(pci::check(root, &ports));
+    all.extend(limits::check(root, configured, &processes, !ports.is_empty()));
+    all.extend(ports::check(root, configured, &processes));
+    all.extend(disks::check(root, configured));
+    all.extend(system::check(root, &processes));
+    // A disk with two partitions is looked at twice.
+    let mut findings: Vec<Finding> = Vec::new();
+    for finding in all {
+        if !findings.contains(&finding) {
+            findings.push(finding);
+        }
+    }
+    findings
+}
+
+fn count(findings: &[Finding], verdict: Verdict) -> usize {
+    findings.iter().filter(|finding| finding.verdict == verdict).count()
+}
+
+fn as_text(findings: &[Finding]) -> String {
+    let mut text = String::new();
+    for Finding { verdict, about, text: sentence, commands } in findings {
+        let mark = match verdict {
+            Verdict::Stops => '✘',
+            Verdict::Warning => '!',
+            Verdict::Unseen => '?',
+            Verdict::Well => '✔',
+        };
+        text += &format!("{mark} {about:<13} {sentence}\n");
+        for command in commands {
+            text += &format!("{:16}    {command}\n", "");
+        }
+    }
+    let [stops, warnings, unseen] =
+        [Verdict::Stops, Verdict::Warning, Verdict::Unseen].map(|verdict| count(findings, verdict));
+    let head = match (stops, warnings) {
+        (0, 0) => "nothing is wrong".to_owned(),
+        (0, _) => format!("nothing stops a cluster; {warnings} warnings"),
+        _ => format!("{stops} findings stop a cluster; {warnings} warnings"),
+    };
+    format!("{text}\n{head}; {unseen} things could not be seen")
+}
+
+/// A script, with the sentences as comments.
+fn as_commands(findings: &[Finding]) -> String {
+    let bad = findings.iter().filter(|finding| finding.verdict <= Verdict::Warning);
+    let lines = bad.map(|finding| {
+        let without = if finding.commands.is_empty() { " (no command mends this)" } else { "" };
+        [vec![format!("# {}: {}{without}", finding.about, finding.text)], finding.commands.clone()]
+            .concat()
+            .join("\n")
+    });
+    let lines: Vec<String> = lines.collect();
+    if lines.is_empty() { "# nothing is to be mended".to_owned() } else { lines.join("\n") }
+}
+
+fn as_json(findings: &[Finding]) -> String {
+    let [stops, warnings, unseen] =
+        [Verdict::Stops, Verdict::Warning, Verdict::Unseen].map(|verdict| count(findings, verdict));
+    json!({ "stops": stops, "warnings": warnings, "unseen": unseen, "findings": findings }).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use finding::found;
+    use root::planted;
+
+    const CONFIGURATION: &str = "id = 1\nlisten = ['10.0.0.4:9201']\n[[target]]\nid = 1\nfolder = '/mnt/disk-1/tenfour'\ncapacity = '1MiB'\n\
+                                 [cluster]\nid = '00'\nkey_file = 'k'\nmetadata = []\n";
+
+    /// Mistakes of every kind, on a host with a card.
+    #[test]
+    fn a_host_with_planted_mistakes_is_found_out() {
+        let mistakes = [
+            ("node.toml", CONFIGURATION),
+            ("sys/class/net/eth1/mtu", "1500"),
+            ("sys/class/infiniband/mlx5_0/device/iommu_group/type", "DMA"),
+            ("proc/self/limits", "Max open files 1024 1024 files\nMax locked memory 65536 65536 bytes\n"),
+            ("proc/self/mountinfo", "28 1 254:0 / / rw - ext4 /dev/vda rw\n"),
+            ("etc/fstab", "LABEL=disk-1 /mnt/disk-1 ext4 noatime 0 2\n"),
+            ("proc/sys/kernel/osrelease", "5.4.0"),
+            ("proc/2/comm", "kthreadd"),
+            (
+                "proc/net/tcp",
+                "  sl\n 0: 0400000A:23F1 00000000:0000 0A 00000000:00000000 00:00000000 00000000  0  0 777 1 0 100\n",
+            ),
+        ];
+        let (_folder, root) = planted(&[devices::HEALTHY, &mistakes].concat());
+        let configured = Configured::read(Some(&root.path("node.toml")), None).unwrap();
+        let mut findings =
+            examine(&root, &configured, |_| Ok(Classes { paused: Some(0), ..Classes::default() }));
+        for begin in [
+            "eth1 has an MTU of 1500",
+            "eth1 does not look at the DSCP",
+            "eth1 does not pause priority 3",
+            "the IOMMU translates",
+            "of the node's memory an RDMA device locks",
+            "the node may open 1024 files",
+            "the disk of /mnt/disk-1/tenfour is not mounted",
+            "Linux 5.4 cannot read by io_uring",
+            "nothing keeps this host's clock right",
+        ] {
+            assert!(found(&findings, begin).verdict <= Verdict::Warning, "{begin}");
+        }
+        assert_eq!(
+            found(&findings, "10.0.0.4:9201, where the node is to listen, is taken").verdict,
+            Verdict::Unseen
+        );
+
+        findings.sort_by_key(|finding| finding.verdict);
+        let text = as_text(&findings);
+        assert!(text.starts_with('✘') && text.contains("    mount /mnt/disk-1\n"), "{text}");
+        assert!(text.contains("findings stop a cluster"), "{text}");
+        let script = as_commands(&findings);
+        assert!(script.lines().any(|line| line == "ip link set dev eth1 mtu 9000"), "{script}");
+        assert!(!script.contains("ss -ltnp"), "what was not seen needs no mending: {script}");
+        let told: serde_json::Value = serde_json::from_str(&as_json(&findings)).unwrap();
+        assert_eq!(told["stops"], count(&findings, Verdict::Stops));
+        assert_eq!(told["findings"][0]["verdict"], "stops");
+    }
+
+    #[test]
+    fn a_configuration_with_a_mistake_stops_and_one_that_is_hidden_was_not_seen() {
+        let (_folder, root) = planted(&[("node.toml", "id = ")]);
+        let malformed = Configured::read(Some(&root.path("node.toml")), None).err().unwrap();
+        assert_eq!(unread(&malformed).verdict, Verdict::Stops);
+        let hidden = anyhow::Error::from(io::Error::from(io::ErrorKind::PermissionDenied));
+        assert_eq!(unread(&hidden.context("cannot read /etc/tenfour/node.toml")).verdict, Verdict::Unseen);
+    }
+
+    /// A folder that holds nothing is a host that tells nothing.
+    #[test]
+    fn what_cannot_be_seen_is_said() {
+        let (_folder, root) = planted(&[]);
+        let findings = examine(&root, &Configured::default(), |_| Err(io::ErrorKind::NotFound.into()));
+        assert!(
+            count(&findings, Verdict::Unseen) >= 3 && count(&findings, Verdict::Stops) == 0,
+            "{findings:#?}"
+        );
+        assert_eq!(as_commands(&[]), "# nothing is to be mended");
+        assert!(as_text(&[]).contains("nothing is wrong"));
+    }
+
+    /// Whatever machine this is.
+    #[test]
+    fn this_machine_is_looked_at() {
+        let findings = examine(&Root::new("/"), &Configured::default(), dcb::classes_of);
+        assert_eq!(found(&findings, "Linux ").about, "kernel");
+    }
+}

@@ -1,0 +1,173 @@
+//! How large packets may be that arrive whole: datagrams that no router may cut are sent, and returned.
+
+use crate::root::Root;
+use rustix::net::sockopt::{
+    Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, set_ip_mtu_discover, set_ipv6_mtu_discover,
+};
+use std::convert::Infallible;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
+use tenfour_types::Scaled;
+use tokio::net::UdpSocket;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// The largest packet of IP.
+const PACKET_BYTES_MAX: usize = 65_535;
+/// Every network carries this.
+pub const PACKET_BYTES_MIN: usize = 576;
+/// Of IP and UDP.
+const HEADERS_V4: usize = 28;
+const HEADERS_V6: usize = 48;
+/// A datagram may be lost by chance.
+const TRIES: usize = 3;
+const ANSWER_WITHIN: Duration = Duration::from_millis(200);
+/// After an error of the socket, which may come back at once.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// A socket whose packets are sent whole or not at all, whatever is known of the path (`IP_PMTUDISC_PROBE` of ip(7)).
+pub async fn socket_at(address: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = UdpSocket::bind(address).await?;
+    match address {
+        SocketAddr::V4(_) => set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE)?,
+        SocketAddr::V6(_) => set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::PROBE)?,
+    }
+    Ok(socket)
+}
+
+/// Returns what begins with the token and comes from this host, for ever. Without a socket it only waits.
+pub async fn return_all(socket: Option<&UdpSocket>, token: [u8; 16], peer: IpAddr) -> Infallible {
+    let Some(socket) = socket else { return std::future::pending().await };
+    let mut datagram = vec![0; PACKET_BYTES_MAX];
+    loop {
+        match socket.recv_from(&mut datagram).await {
+            Ok((bytes, from)) if from.ip().to_canonical() == peer && datagram.starts_with(&token) => {
+                // What is too large for this end is not returned, which tells enough.
+                let _ = socket.send_to(datagram.get(..bytes).unwrap_or_default(), from).await;
+            }
+            Ok(_) => {}
+            Err(_) => sleep(PAUSE).await,
+        }
+    }
+}
+
+/// The largest packet that goes there and comes back, up to `most` bytes; `None` if not even a small one does.
+pub async fn largest(
+    from: IpAddr,
+    to: SocketAddr,
+    token: [u8; 16],
+    most: usize,
+) -> io::Result<Option<usize>> {
+    let socket = socket_at(SocketAddr::new(from, 0)).await?;
+    socket.connect(to).await?;
+    let headers = if to.is_ipv4() { HEADERS_V4 } else { HEADERS_V6 };
+    let most = most.min(PACKET_BYTES_MAX);
+    if !passes(&socket, token, PACKET_BYTES_MIN - headers).await {
+        return Ok(None);
+    }
+    if passes(&socket, token, most.saturating_sub(headers)).await {
+        return Ok(Some(most));
+    }
+    let (mut passed, mut lost) = (PACKET_BYTES_MIN, most);
+    while lost - passed > 1 {
+        let middle = passed.midpoint(lost);
+        if passes(&socket, token, middle - headers).await { passed = middle } else { lost = middle }
+    }
+    Ok(Some(passed))
+}
+
+async fn passes(socket: &UdpSocket, token: [u8; 16], bytes: usize) -> bool {
+    let (mut datagram, mut answer) = (vec![0; bytes.max(token.len())], vec![0; PACKET_BYTES_MAX]);
+    datagram[..token.len()].copy_from_slice(&token);
+    for _ in 0..TRIES {
+        if let Err(error) = socket.send(&datagram).await
+            && error.raw_os_error() == Some(libc::EMSGSIZE)
+        {
+            return false;
+        }
+        let end = Instant::now() + ANSWER_WITHIN.scaled();
+        // Late answers to earlier ones have other lengths.
+        while let Ok(received) = timeout_at(end, socket.recv(&mut answer)).await {
+            match received {
+                Ok(received) if received == datagram.len() => return true,
+                Ok(_) => {}
+                Err(_) => sleep(PAUSE).await,
+            }
+        }
+    }
+    false
+}
+
+/// The interface that packets to a host leave by, of `/proc/net/route`.
+pub fn interface_to(root: &Root, own: IpAddr, peer: IpAddr) -> Option<String> {
+    if own == peer || peer.is_loopback() {
+        return Some("lo".to_owned());
+    }
+    let IpAddr::V4(peer) = peer else { return None };
+    let table = root.text("proc/net/route")?;
+    let number =
+        |digits: &str| Some(Ipv4Addr::from(u32::from_str_radix(digits, 16).ok()?.to_ne_bytes()).to_bits());
+    let routes = table.lines().skip(1).filter_map(|line| {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let (to, mask) = (number(words.get(1)?)?, number(words.get(7)?)?);
+        let interface = (*words.first()?).to_owned();
+        (peer.to_bits() & mask == to).then_some((mask, interface))
+    });
+    routes.max_by_key(|(mask, _)| *mask).map(|(_, interface)| interface)
+}
+
+/// The size of packets that an interface sends.
+pub fn mtu_of(root: &Root, interface: Option<&str>) -> Option<usize> {
+    root.number(format!("sys/class/net/{}/mtu", interface?))?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::root::planted;
+
+    /// A network that loses what is larger than 1,500 bytes, as one does whose switches have a smaller MTU than its hosts.
+    #[tokio::test]
+    async fn the_largest_packet_is_found() {
+        let lossy = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let at = lossy.local_addr().unwrap();
+        tokio::spawn(async move {
+            let mut datagram = vec![0; PACKET_BYTES_MAX];
+            while let Ok((bytes, from)) = lossy.recv_from(&mut datagram).await {
+                if bytes + HEADERS_V4 <= 1500 {
+                    lossy.send_to(&datagram[..bytes], from).await.unwrap();
+                }
+            }
+        });
+        assert_eq!(largest(at.ip(), at, [1; 16], 1600).await.unwrap(), Some(1500));
+        assert_eq!(largest(at.ip(), at, [1; 16], 1400).await.unwrap(), Some(1400));
+    }
+
+    #[tokio::test]
+    async fn only_who_has_the_token_is_answered() {
+        let own: IpAddr = "127.0.0.1".parse().unwrap();
+        let socket = socket_at((own, 0).into()).await.unwrap();
+        let at = socket.local_addr().unwrap();
+        let server = tokio::spawn(async move { return_all(Some(&socket), [1; 16], own).await });
+        assert_eq!(largest(own, at, [2; 16], 9000).await.unwrap(), None);
+        assert_eq!(largest(own, at, [1; 16], 9000).await.unwrap(), Some(9000));
+        server.abort();
+    }
+
+    #[test]
+    fn the_way_to_a_host_is_found() {
+        let (_folder, root) = planted(&[
+            (
+                "proc/net/route",
+                "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n\
+                 eth0 00000000 010200C0 0003 0 0 0 00000000 0 0 0\n\
+                 eth1 0000000A 00000000 0001 0 0 0 000000FF 0 0 0\n",
+            ),
+            ("sys/class/net/eth1/mtu", "9000"),
+        ]);
+        let to = |peer: &str| interface_to(&root, "10.0.0.4".parse().unwrap(), peer.parse().unwrap());
+        assert_eq!((to("10.0.0.5").as_deref(), to("192.0.2.9").as_deref()), (Some("eth1"), Some("eth0")));
+        assert_eq!(to("10.0.0.4").as_deref(), Some("lo"));
+        assert_eq!(mtu_of(&root, Some("eth1")), Some(9000));
+    }
+}

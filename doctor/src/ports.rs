@@ -1,0 +1,188 @@
+//! Whether each process can have the addresses and ports that it is to listen at.
+
+use super::finding::Finding;
+use super::processes::{Process, owner_of};
+use super::roles::{Configured, Place, Role};
+use super::root::Root;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use tenfour_types::HostPort;
+
+const ABOUT: &str = "ports";
+/// `TCP_LISTEN`, as `/proc/net/tcp` writes it.
+const LISTENS: &str = "0A";
+
+/// A socket that listens.
+struct Listener {
+    address: IpAddr,
+    port: u16,
+    inode: String,
+}
+
+/// All of them.
+pub fn check(root: &Root, configured: &Configured, processes: &[Process]) -> Vec<Finding> {
+    let (listeners, own) = (listeners(root), addresses(root));
+    let places = configured.roles.iter().flat_map(|role| role.places.iter().map(move |place| (role, place)));
+    places.map(|(role, place)| of_place(root, role, place, &listeners, &own, processes)).collect()
+}
+
+fn of_place(
+    root: &Root,
+    role: &Role,
+    place: &Place,
+    listeners: &[Listener],
+    own: &[IpAddr],
+    processes: &[Process],
+) -> Finding {
+    let (name, address, port) = (role.name, &place.address, place.port());
+    let ip = match address {
+        HostPort::Ip(address) => Some(address.ip()),
+        HostPort::Name(_) => None,
+    };
+    let is_own = |ip: &IpAddr| ip.is_unspecified() || ip.is_loopback() || own.contains(ip);
+    if let Some(ip) = ip.filter(|ip| !own.is_empty() && !is_own(ip)) {
+        let text = format!("the {name} is to listen at {address}, and {ip} is no address of this host");
+        return Finding::stops(ABOUT, text).mend(format!("ip address add {ip}/BITS dev DEVICE"));
+    }
+    let is_there = |listener: &&Listener| {
+        let overlaps =
+            |ip: IpAddr| ip == listener.address || ip.is_unspecified() || listener.address.is_unspecified();
+        listener.port == port && ip.is_none_or(overlaps)
+    };
+    let Some(taken) = listeners.iter().filter(|_| place.is_tcp).find(is_there) else {
+        return Finding::well(ABOUT, format!("{address} is free for the {name}"));
+    };
+    match owner_of(root, processes, &taken.inode) {
+        None => {
+            let text =
+                format!("{address}, where the {name} is to listen, is taken; by whom, only root can see");
+            Finding::unseen(ABOUT, text).mend(format!("ss -ltnp 'sport = :{port}'"))
+        }
+        Some(process) if process.role.as_deref() == Some(name) => {
+            Finding::well(ABOUT, format!("the {name} listens at {address} (process {})", process.id))
+        }
+        Some(process) => {
+            let who = match &process.role {
+                Some(role) => format!("`tenfour {role}`"),
+                None => process.name.clone(),
+            };
+            let text = format!(
+                "{address}, where the {name} is to listen, is taken by {who} (process {})",
+                process.id
+            );
+            Finding::stops(ABOUT, text).mend(match process.service(root) {
+                // It belongs to one container, and its service to all of them.
+                _ if process.name == "docker-proxy" => format!("docker ps --filter publish={port}"),
+                Some(service) => format!("systemctl disable --now {service}"),
+                None => format!("kill {}", process.id),
+            })
+        }
+    }
+}
+
+fn listeners(root: &Root) -> Vec<Listener> {
+    let text = ["proc/net/tcp", "proc/net/tcp6"].map(|file| root.text(file).unwrap_or_default());
+    text.iter().flat_map(|text| text.lines().skip(1)).filter_map(listener).collect()
+}
+
+/// `0: 0100007F:2382 00000000:0000 0A …`, with the inode as the tenth word.
+fn listener(line: &str) -> Option<Listener> {
+    let words: Vec<&str> = line.split_whitespace().collect();
+    let (address, port) = words.get(1)?.split_once(':')?;
+    let inode = (*words.get(9)?).to_owned();
+    let port = u16::from_str_radix(port, 16).ok()?;
+    (words.get(3) == Some(&LISTENS)).then_some(Listener { address: address_of(address)?, port, inode })
+}
+
+/// Words of 4 bytes, each as a number of this machine.
+fn address_of(text: &str) -> Option<IpAddr> {
+    let word = |at: usize| Some(u32::from_str_radix(text.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
+    match text.len() {
+        8 => Some(Ipv4Addr::from(word(0)?).into()),
+        32 => {
+            let words = [word(0)?, word(8)?, word(16)?, word(24)?].concat();
+            Some(Ipv6Addr::from(<[u8; 16]>::try_from(words).ok()?).to_canonical())
+        }
+        _ => None,
+    }
+}
+
+/// Addresses of this host; none, where it does not tell.
+fn addresses(root: &Root) -> Vec<IpAddr> {
+    // `|-- 10.0.0.4`, and in the line below it `/32 host LOCAL`.
+    let routes = root.text("proc/net/fib_trie").unwrap_or_default();
+    let lines: Vec<&str> = routes.lines().map(str::trim).collect();
+    let is_own = |pair: &&[&str]| pair.get(1).is_some_and(|below| below.starts_with("/32 host LOCAL"));
+    let fourth =
+        lines.windows(2).filter(is_own).filter_map(|pair| pair.first()?.strip_prefix("|-- ")?.parse().ok());
+    let interfaces = root.text("proc/net/if_inet6").unwrap_or_default();
+    let sixth = interfaces.lines().filter_map(|line| {
+        let digits = u128::from_str_radix(line.split(' ').next()?, 16).ok()?;
+        Some(IpAddr::V6(Ipv6Addr::from(digits)))
+    });
+    let fourth: Vec<IpAddr> = fourth.collect();
+    if fourth.is_empty() { fourth } else { fourth.into_iter().chain(sixth).collect() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::finding::Verdict;
+    use crate::processes::running;
+    use crate::root::planted;
+    use std::os::unix::fs::symlink;
+
+    const TCP: &str = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n\
+        0: 00000000:2328 00000000:0000 0A 00000000:00000000 00:00000000 00000000  0  0 777 1 0 100 0 0 10 0\n\
+        1: 0400000A:23F1 00000000:0000 0A 00000000:00000000 00:00000000 00000000  0  0 888 1 0 100 0 0 10 0\n\
+        2: 0400000A:2500 0400000A:2500 01 00000000:00000000 00:00000000 00000000  0  0 999 1 0 100 0 0 10 0\n";
+    const ROUTES: &str = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.0.0.0\n        /24 link UNICAST\n     |-- 10.0.0.4\n        /32 host LOCAL\n";
+
+    fn checked(name: &'static str, address: &str) -> Finding {
+        let (_folder, root) = planted(&[
+            ("proc/net/tcp", TCP),
+            ("proc/net/fib_trie", ROUTES),
+            ("proc/41/comm", "nginx\n"),
+            ("proc/41/cmdline", "nginx: master\0"),
+            ("proc/41/cgroup", "0::/system.slice/nginx.service\n"),
+            ("proc/42/comm", "tenfour\n"),
+            ("proc/42/cmdline", "/usr/local/bin/tenfour\0node\0--config\0x\0"),
+        ]);
+        for (process, inode) in [(41, 777), (42, 888)] {
+            let files = root.path(format!("proc/{process}/fd"));
+            std::fs::create_dir_all(&files).unwrap();
+            symlink(format!("socket:[{inode}]"), files.join("3")).unwrap();
+        }
+        let place = Place { address: address.parse().unwrap(), is_tcp: true, is_rdma: false };
+        let role = Role { name, places: vec![place], ..Role::default() };
+        let configured = Configured { roles: vec![role], ..Configured::default() };
+        check(&root, &configured, &running(&root)).remove(0)
+    }
+
+    #[test]
+    fn ports_are_free_or_taken_by_the_right_process() {
+        let taken = checked("gateway", "10.0.0.4:9000");
+        assert!(taken.text.contains("is taken by nginx (process 41)"), "{}", taken.text);
+        assert_eq!(
+            (taken.verdict, &*taken.commands[0]),
+            (Verdict::Stops, "systemctl disable --now nginx.service")
+        );
+        let other = checked("meta", "10.0.0.4:9201");
+        assert!(other.text.contains("taken by `tenfour node`") && other.commands == ["kill 42"], "{other:?}");
+        assert!(checked("node", "10.0.0.4:9201").text.starts_with("the node listens at"));
+        assert!(checked("meta", "10.0.0.4:9472").text.contains("is free"), "a connection is no listener");
+        assert!(
+            checked("meta", "127.0.0.2:9101").text.contains("is free"),
+            "all of 127.0.0.0/8 is this host"
+        );
+        let foreign = checked("meta", "10.0.0.5:9101");
+        assert!(foreign.verdict == Verdict::Stops && foreign.text.contains("no address of this host"));
+    }
+
+    #[test]
+    fn addresses_are_read_as_the_kernel_writes_them() {
+        assert_eq!(address_of("0100007F"), Some("127.0.0.1".parse().unwrap()));
+        assert_eq!(address_of("00000000000000000000000001000000"), Some("::1".parse().unwrap()));
+        assert_eq!(address_of("0000000000000000FFFF00000400000A"), Some("10.0.0.4".parse().unwrap()));
+        assert_eq!(address_of("é00007F"), None);
+    }
+}

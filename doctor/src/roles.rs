@@ -1,0 +1,270 @@
+//! What this host is to run, as its configuration says: where each process listens, which disks it has, and what it needs.
+
+use anyhow::Result;
+use std::path::{Path, PathBuf};
+use tenfour_daemon::config::{
+    self, ClusterSection, GatewayFile, MetaFile, NodeFile, NotHere, ProcessFile, Shared, file_of,
+};
+use tenfour_daemon::process::node::DESCRIPTORS_PER_TARGET;
+use tenfour_daemon::process::{DESCRIPTORS_BESIDE, meta};
+use tenfour_node::RepairConfig;
+use tenfour_rdma::TRAFFIC_CLASS;
+use tenfour_types::HostPort;
+
+/// All of it; nothing, where there is no configuration.
+#[derive(Default)]
+pub struct Configured {
+    /// What runs here.
+    pub roles: Vec<Role>,
+    /// How the cluster is found, and its key.
+    pub cluster: Option<ClusterSection>,
+    /// A process does not start without an RDMA device.
+    pub needs_rdma: bool,
+}
+
+/// A process.
+#[derive(Default)]
+pub struct Role {
+    /// As in `tenfour node`.
+    pub name: &'static str,
+    /// Where it listens, but for sockets.
+    pub places: Vec<Place>,
+    /// Its folders.
+    pub disks: Vec<Disk>,
+    /// What it takes of memory by its options.
+    pub memory: u64,
+    /// What of that an RDMA device locks.
+    pub registered: u64,
+    /// Files that it can have open.
+    pub descriptors: u64,
+}
+
+/// An address that a process listens at.
+#[derive(Clone, Debug)]
+pub struct Place {
+    /// The address.
+    pub address: HostPort,
+    /// Whether connections over TCP come there.
+    pub is_tcp: bool,
+    /// Whether connections over RDMA devices can come there.
+    pub is_rdma: bool,
+}
+
+impl Place {
+    fn tcp(address: &HostPort) -> Self {
+        Self { address: address.clone(), is_tcp: true, is_rdma: false }
+    }
+
+    /// One for shards or RDMA clients; `None` for a socket.
+    fn of_fabric(text: &str, fabric: &str) -> Option<Self> {
+        let (provider, address) = match text.split_once(':') {
+            Some((provider @ ("verbs" | "tcp"), address)) => (provider, address),
+            _ => (fabric, text),
+        };
+        let address = address.parse().ok()?;
+        Some(Self { address, is_tcp: provider != "verbs", is_rdma: provider != "tcp" })
+    }
+
+    /// Its port.
+    pub fn port(&self) -> u16 {
+        match &self.address {
+            HostPort::Ip(address) => address.port(),
+            HostPort::Name(name) => name.port(),
+        }
+    }
+}
+
+/// A folder, and what is to fit into it.
+pub struct Disk {
+    /// The folder.
+    pub folder: PathBuf,
+    /// What it may fill, of a node's disk.
+    pub capacity: Option<u64>,
+}
+
+impl Configured {
+    /// From a file, or from those in `/etc/tenfour` if none is named. What the host does not run is left out.
+    pub fn read(file: Option<&Path>, host: Option<&str>) -> Result<Self> {
+        let mut all = Self::default();
+        all.add::<MetaFile>(file, host)?;
+        all.add::<NodeFile>(file, host)?;
+        all.add::<GatewayFile>(file, host)?;
+        Ok(all)
+    }
+
+    fn add<T: ProcessFile + Needs>(&mut self, file: Option<&Path>, host: Option<&str>) -> Result<()> {
+        let path = match file {
+            Some(file) if is_for::<T>(file)? => file.to_owned(),
+            Some(_) => return Ok(()),
+            None => match file_of(T::ROLE) {
+                Ok(file) => file,
+                Err(_) => return Ok(()),
+            },
+        };
+        let part: T = match config::read_part(&path, host) {
+            Err(error) if error.is::<NotHere>() => return Ok(()),
+            part => part?,
+        };
+        self.needs_rdma |= part.needs_rdma();
+        self.roles.push(Role { name: T::ROLE, ..part.role() });
+        self.cluster.get_or_insert_with(|| part.cluster().clone());
+        Ok(())
+    }
+
+    /// The traffic class of RDMA's packets: DSCP and ECN.
+    pub fn traffic_class(&self) -> u8 {
+        self.cluster.as_ref().and_then(|cluster| cluster.rdma_traffic_class).unwrap_or(TRAFFIC_CLASS)
+    }
+}
+
+/// Whether a file tells of this kind of process: one for all hosts may tell of each.
+fn is_for<T: ProcessFile>(file: &Path) -> Result<bool> {
+    let table = config::read_table(file)?;
+    let kind = match () {
+        () if Shared::is_one(&table) => T::ROLE,
+        () if table.contains_key("peers") => "meta",
+        () if table.contains_key("target") => "node",
+        () => "gateway",
+    };
+    Ok(kind == T::ROLE)
+}
+
+/// What a process's file says of its needs.
+trait Needs {
+    fn role(&self) -> Role;
+    fn cluster(&self) -> &ClusterSection;
+    fn needs_rdma(&self) -> bool;
+}
+
+/// Whether one of these places is nowhere without an RDMA device.
+fn asks_for_device(places: &[String]) -> bool {
+    places.iter().any(|place| place.starts_with("verbs:") || place.starts_with("auto:"))
+}
+
+fn disk(folder: &Path, capacity: Option<u64>) -> Disk {
+    Disk { folder: std::path::absolute(folder).unwrap_or_else(|_| folder.to_owned()), capacity }
+}
+
+impl Needs for MetaFile {
+    fn role(&self) -> Role {
+        Role {
+            places: vec![Place::tcp(&self.listen)],
+            disks: vec![disk(&self.folder, None)],
+            descriptors: (meta::descriptors(self) + DESCRIPTORS_BESIDE) as u64,
+            ..Role::default()
+        }
+    }
+
+    fn cluster(&self) -> &ClusterSection {
+        &self.cluster
+    }
+
+    fn needs_rdma(&self) -> bool {
+        false
+    }
+}
+
+impl Needs for NodeFile {
+    fn role(&self) -> Role {
+        let repair = RepairConfig { memory_bytes: self.repair_memory.as_usize(), ..RepairConfig::default() };
+        let memory = self.staging.0 + repair.memory_of(self.targets.len()) as u64;
+        Role {
+            places: self.listen.iter().filter_map(|text| Place::of_fabric(text, &self.fabric)).collect(),
+            disks: self.targets.iter().map(|each| disk(&each.folder, Some(each.capacity.0))).collect(),
+            memory,
+            registered: memory,
+            descriptors: (self.targets.len() * DESCRIPTORS_PER_TARGET + DESCRIPTORS_BESIDE) as u64,
+            ..Role::default()
+        }
+    }
+
+    fn cluster(&self) -> &ClusterSection {
+        &self.cluster
+    }
+
+    fn needs_rdma(&self) -> bool {
+        self.fabric == "verbs" || asks_for_device(&self.listen)
+    }
+}
+
+impl Needs for GatewayFile {
+    fn role(&self) -> Role {
+        let clients = if self.rdma_listen.is_empty() { 0 } else { self.rdma_memory.0 };
+        let rdma = self.rdma_listen.iter().filter_map(|text| Place::of_fabric(text, "auto"));
+        Role {
+            places: [Place::tcp(&self.listen)].into_iter().chain(rdma).collect(),
+            memory: self.pool.0 + self.cache.0 + clients,
+            registered: self.pool.0 + clients,
+            descriptors: (self.connections_max + DESCRIPTORS_BESIDE) as u64,
+            ..Role::default()
+        }
+    }
+
+    fn cluster(&self) -> &ClusterSection {
+        &self.cluster
+    }
+
+    fn needs_rdma(&self) -> bool {
+        self.fabric == "verbs" || asks_for_device(&self.rdma_listen)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: &str = r#"
+[cluster]
+id = "5f0c2e7a91d84b36a2c4e6f801357bd9"
+key_file = "/etc/tenfour/cluster.key"
+rdma_traffic_class = 96
+[meta]
+folder = "/var/lib/tenfour/meta"
+[node]
+disks = ["/mnt/disk-{1...2}/tenfour"]
+capacity = "1TiB"
+staging = "1GiB"
+[gateway]
+rdma_listen = ["/run/tenfour/rdma.sock", "verbs:10.0.0.2:9100"]
+[[host]]
+name = "storage-{1...3}"
+id = 1
+address = "10.0.0.{1...3}"
+meta = true
+node = true
+[[host]]
+name = "edge"
+id = 9
+gateway = true
+"#;
+
+    #[test]
+    fn a_host_has_its_roles() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("cluster.toml");
+        std::fs::write(&file, FILE).unwrap();
+        let storage = Configured::read(Some(&file), Some("storage-2")).unwrap();
+        let [meta, node] = &storage.roles[..] else { panic!("{} roles", storage.roles.len()) };
+        assert_eq!((meta.name, node.name, storage.traffic_class()), ("meta", "node", 96));
+        assert_eq!((meta.places[0].port(), node.places[0].port()), (9101, 9201));
+        assert!(node.places[0].is_rdma && node.places[0].is_tcp && !storage.needs_rdma);
+        assert_eq!((node.disks.len(), node.disks[1].capacity), (2, Some(1 << 40)));
+        assert_eq!(node.registered, (1 << 30) + 2 * (32 << 20), "repair takes some for each disk");
+        assert!(node.descriptors > 1300);
+        let edge = Configured::read(Some(&file), Some("edge")).unwrap();
+        let places = &edge.roles[0].places;
+        assert!(edge.needs_rdma && places.len() == 2 && !places[1].is_tcp, "{places:?}");
+        assert!(Configured::read(Some(&file), Some("nobody")).is_err());
+    }
+
+    #[test]
+    fn a_file_of_one_process_is_that_ones_alone() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("g.toml");
+        let cluster = "[cluster]\nid = '00'\nkey_file = 'k'\nmetadata = []\n";
+        std::fs::write(&file, format!("listen = '10.0.0.7:9000'\n{cluster}")).unwrap();
+        let only = Configured::read(Some(&file), None).unwrap();
+        let names: Vec<_> = only.roles.iter().map(|role| role.name).collect();
+        assert_eq!((names, only.traffic_class()), (vec!["gateway"], TRAFFIC_CLASS));
+    }
+}
