@@ -239,7 +239,7 @@ mod tests {
         }
     }
 
-    async fn drain(relay: &mut Relay<Pieces>) -> Result<Vec<u8>, SourceError> {
+    async fn drain(relay: &mut Relay) -> Result<Vec<u8>, SourceError> {
         let (mut all, mut buffer) = (Vec::new(), [0; 3]);
         loop {
             match relay.read(&mut buffer).await? {

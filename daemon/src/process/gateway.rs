@@ -14,7 +14,6 @@ use crate::config::{EventsSection, GatewayFile, ProxiesSection, defaults, master
 use crate::connect::{READY_DEADLINE, connect_scope_within};
 use crate::hosts::{parse_ip, to_listen, to_listen_for_others};
 use anyhow::{Context, Result, bail};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_admin::AdminConfig;

@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{Request, StatusCode};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tenfour_ops::users::Refresher;
 use tenfour_s3::HttpConfig;
@@ -194,7 +195,7 @@ async fn without_a_domain_the_gateways_own_name_is_kept_and_can_be_had_back() {
 async fn who_waits_for_a_question_that_fails_asks_no_other_one() {
     let model = Model::default();
     model.has_no_metadata.store(true, Ordering::Relaxed);
-    let refresher = Refresher::new(model.clone());
+    let refresher = Refresher::new(Arc::new(model.clone()));
     let answers = futures::future::join_all((0..20).map(|_| refresher.refreshed())).await;
     assert!(answers.iter().all(Result::is_err));
     assert_eq!(model.refreshes.load(Ordering::Relaxed), 1);

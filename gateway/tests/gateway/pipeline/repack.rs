@@ -125,7 +125,7 @@ async fn what_is_left_of_stripes_lets_their_space_go_also_when_it_is_encrypted()
     assert_eq!(repack(&gateway).await, 20);
     until_there_are(&cluster, 2).await;
     for (_, (key, image)) in left {
-        let mut reading = gateway.get(&Root, key, Wanted::All).await.unwrap();
+        let mut reading = gateway.get(&Root, key, Wanted::All).await.unwrap().boxed();
         unlock(&gateway, &wants(), &mut reading, None, Sought::Bytes).await.unwrap();
         let mut found = Vec::new();
         while let Some(bytes) = reading.body.next().await {
@@ -155,7 +155,7 @@ async fn an_object_that_cannot_be_read_keeps_no_other_from_being_stored_again() 
     let without_key = cluster.gateway_with(cluster.gateway_config()).await;
     assert_eq!(repack(&without_key).await, 10);
     for (key, image) in keys.iter().zip(&images) {
-        let mut reading = gateway.get(&Root, key, Wanted::All).await.unwrap();
+        let mut reading = gateway.get(&Root, key, Wanted::All).await.unwrap().boxed();
         unlock(&gateway, &wants(), &mut reading, None, Sought::Bytes).await.unwrap();
         let mut found = Vec::new();
         while let Some(bytes) = reading.body.next().await {

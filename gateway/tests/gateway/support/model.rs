@@ -400,7 +400,7 @@ impl Backend for Model {
         let body = ModelBody { bytes, breaks: key.as_str().ends_with(BREAKS) };
         let parts = object.parts.as_ref().map(|parts| parts.len() as u32);
         let (manifest, attributes, transports) = (object.manifest, object.attributes, Transports::default());
-        Ok(Reading { manifest, attributes, version_id: None, parts, range, transports, body })
+        Ok(Reading { manifest, attributes, version_id: None, parts, range, transports, body }.boxed())
     }
 
     async fn commit(
