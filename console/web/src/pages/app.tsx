@@ -16,17 +16,13 @@ import { Host } from "./host.tsx";
 import { Hosts } from "./hosts.tsx";
 import { ObjectPage } from "./object.tsx";
 import { Overview } from "./overview.tsx";
+import { may, type PageProps } from "./props.ts";
 import { Requests } from "./requests.tsx";
 import { Settings } from "./settings.tsx";
 import { SignIn } from "./sign-in.tsx";
 import { UploadList } from "./upload-list.tsx";
 import { UserPage } from "./user.tsx";
 import { Users } from "./users.tsx";
-
-export interface PageProps {
-  of: Record<string, string>;
-  me: Whoami;
-}
 
 interface Place {
   show: ComponentType<PageProps>;
@@ -55,8 +51,6 @@ const MENU = [
   { page: "users", words: "Users" },
   { page: "requests", words: "Requests", needs: "tenfour:GetAuditLog" },
 ];
-
-export const may = (me: Whoami, action: string): boolean => me.root || me.may.includes(action);
 
 export function App() {
   const signedIn = useStore(session);

@@ -9,7 +9,7 @@ import { bytes, count, when } from "../lib/words.ts";
 import { Ask } from "../ui/dialog.tsx";
 import { useLoad, usePages, useSettled } from "../ui/load.ts";
 import { Failure, Field, Heading, Pager, Waiting } from "../ui/parts.tsx";
-import { may, type PageProps } from "./app.tsx";
+import { may, type PageProps } from "./props.ts";
 
 async function held(shown: Bucket[]): Promise<Map<string, Usage>> {
   const first = shown[0];

@@ -9,10 +9,10 @@ import { bytes, counted, nameOf, when } from "../lib/words.ts";
 import { Ask } from "../ui/dialog.tsx";
 import { usePages, useSettled } from "../ui/load.ts";
 import { Failure, Field, Heading, Pager, State, say, Waiting } from "../ui/parts.tsx";
-import type { PageProps } from "./app.tsx";
 import { Delete } from "./delete.tsx";
 import { download } from "./object.tsx";
 import { Path } from "./path.tsx";
+import type { PageProps } from "./props.ts";
 import { Share } from "./share.tsx";
 
 type Asked = "delete" | "share" | "share-all" | "folder";

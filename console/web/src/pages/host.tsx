@@ -3,10 +3,10 @@ import type { Cluster, Disk, Node } from "../lib/admin.ts";
 import { href } from "../lib/route.ts";
 import { bytes, counted, duration } from "../lib/words.ts";
 import { Bar, Failure, Heading, State, Waiting } from "../ui/parts.tsx";
-import { may, type PageProps } from "./app.tsx";
 import { Deeds } from "./deeds.tsx";
 import { hostOf, StateOf } from "./hosts.tsx";
 import { useCluster } from "./overview.tsx";
+import { may, type PageProps } from "./props.ts";
 
 const FIRST_OF_REPLACED = 1_000_000;
 

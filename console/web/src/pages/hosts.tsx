@@ -5,8 +5,8 @@ import { href } from "../lib/route.ts";
 import { bytes, counted } from "../lib/words.ts";
 import { Ask } from "../ui/dialog.tsx";
 import { Bar, Failure, Field, Heading, Pager, State, say, Waiting } from "../ui/parts.tsx";
-import { may, type PageProps } from "./app.tsx";
 import { useCluster } from "./overview.tsx";
+import { may, type PageProps } from "./props.ts";
 
 /** More nodes than these are searched, and shown in parts. */
 const SHOWN = 100;

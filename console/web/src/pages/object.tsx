@@ -10,10 +10,10 @@ import { bytes, nameOf, when } from "../lib/words.ts";
 import { Ask } from "../ui/dialog.tsx";
 import { useLoad } from "../ui/load.ts";
 import { Failure, Heading, State, say, Waiting } from "../ui/parts.tsx";
-import type { PageProps } from "./app.tsx";
 import { Delete } from "./delete.tsx";
 import { Path } from "./path.tsx";
 import { Preview } from "./preview.tsx";
+import type { PageProps } from "./props.ts";
 import { Share } from "./share.tsx";
 import { Tags } from "./tags.tsx";
 

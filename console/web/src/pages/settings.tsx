@@ -6,9 +6,9 @@ import { isBlocked, policy, removeBucket, setBlocked, setPolicy, setVersioning, 
 import { Ask } from "../ui/dialog.tsx";
 import { useLoad } from "../ui/load.ts";
 import { Failure, Field, Heading, State, say, Waiting } from "../ui/parts.tsx";
-import { may, type PageProps } from "./app.tsx";
 import { Explain } from "./explain.tsx";
 import { Path } from "./path.tsx";
+import { may, type PageProps } from "./props.ts";
 import { Tags } from "./tags.tsx";
 
 export function Settings({ of, me }: PageProps) {

@@ -24,7 +24,7 @@ import { Ask, Dialog } from "../ui/dialog.tsx";
 import { useLoad } from "../ui/load.ts";
 import { Choice, Copied, Failure, Field, Heading, State, say, Waiting } from "../ui/parts.tsx";
 import { Unlock } from "../ui/unlock.tsx";
-import type { PageProps } from "./app.tsx";
+import type { PageProps } from "./props.ts";
 import { WHY_LOCKED } from "./users.tsx";
 
 export function UserPage({ of, me }: PageProps) {

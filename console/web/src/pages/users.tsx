@@ -7,7 +7,7 @@ import { Ask } from "../ui/dialog.tsx";
 import { usePages } from "../ui/load.ts";
 import { Failure, Field, Heading, Pager, Waiting } from "../ui/parts.tsx";
 import { Unlock } from "../ui/unlock.tsx";
-import type { PageProps } from "./app.tsx";
+import type { PageProps } from "./props.ts";
 
 export const WHY_LOCKED =
   "Users and keys are changed with your own key alone. This page was loaded anew and has it no more: it is kept nowhere.";
