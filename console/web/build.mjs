@@ -54,9 +54,7 @@ if (argv.includes("--tests")) {
     if (!argv.includes("--check")) {
       await writeFile(path, bytes);
     } else if (!bytes.equals(await readFile(path).catch(() => Buffer.alloc(0)))) {
-      console.error(
-        `console/dist/${name} is not what console/web gives: run tools/console, and commit what it changes`,
-      );
+      console.error(`console/dist/${name} is out of date: run tools/console and commit the result`);
       exit(1);
     }
   }

@@ -1,6 +1,6 @@
 // The console's main paths in a browser, against a cluster that loses a node meanwhile.
 //
-//   npm run browser -- PATH/TO/tenfour [FOLDER]
+//   npm run browser -- PATH/TO/tenfour [DIRECTORY]
 //
 // With a folder, the manual's pictures are put there. Of a step that fails, pictures are left in build/.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
@@ -16,7 +16,7 @@ import { objectSteps } from "./browser/objects.mjs";
 const STEP_MS = 40_000;
 const [program, pictures] = argv.slice(2);
 if (!program) {
-  console.error("usage: npm run browser -- PATH/TO/tenfour [FOLDER]");
+  console.error("usage: npm run browser -- PATH/TO/tenfour [DIRECTORY]");
   exit(2);
 }
 
@@ -38,13 +38,13 @@ const context = await browser.newContext({ acceptDownloads: true, viewport: { wi
 context.setDefaultTimeout(STEP_MS);
 const page = await context.newPage();
 const faults = [];
-page.on("pageerror", (error) => faults.push(`an error in the page: ${error.message}`));
+page.on("pageerror", (error) => faults.push(`page error: ${error.message}`));
 page.on("console", (message) => {
   if (/Content Security Policy/.test(message.text())) faults.push(message.text());
 });
 page.on("request", (request) => {
   const { protocol, host } = new URL(request.url());
-  if (/^http/.test(protocol) && host !== new URL(cluster.url).host) faults.push(`a request to ${host}`);
+  if (/^http/.test(protocol) && host !== new URL(cluster.url).host) faults.push(`unexpected request to ${host}`);
 });
 
 const button = (name, within = page) => within.getByRole("button", { name, exact: true });
@@ -69,30 +69,32 @@ async function signIn(at, access, secret) {
 }
 
 const steps = {
-  "a wrong secret key is refused with the reason": async () => {
+  "rejects a wrong secret key and says why": async () => {
     await page.goto(cluster.url);
     await signIn(page, KEYS.access, "wrong");
-    await page.getByText("The secret key does not belong to this access key.").waitFor();
+    await page.getByText("The secret key does not match this access key.").waitFor();
   },
-  "the overview says that all is well": async () => {
+  "the overview shows a healthy cluster": async () => {
     await signIn(page, KEYS.access, KEYS.secret);
-    await heading(/All 14 nodes serve; any 4 may be lost/).waitFor();
+    await page.locator(".health", { hasText: "Healthy" }).waitFor();
+    await heading(/\b14\b/).waitFor();
+    await page.getByText("4 more nodes or").waitFor();
     ok(
       !(await page.evaluate(() => JSON.stringify(sessionStorage))).includes(KEYS.secret),
-      "the secret key is stored nowhere",
+      "the secret key must not be stored",
     );
   },
-  "another tab is signed in, too": async () => {
+  "a new tab shares the session": async () => {
     const other = await context.newPage();
     await other.goto(cluster.url);
     await other.getByRole("link", { name: "Buckets" }).waitFor();
     await other.close();
   },
-  "a bucket is made, and files are sent while a node hangs": async () => {
+  "creates a bucket and uploads files while a node hangs": async () => {
     await link("Buckets").click();
     await button("New bucket").click();
     await field("Name", dialog()).fill(BUCKET);
-    await button("Make it", dialog()).click();
+    await button("Create", dialog()).click();
     await heading(BUCKET).waitFor();
     await cluster.signal("node-07", "SIGSTOP");
     await page.getByLabel("Upload files").setInputFiles(Object.keys(files).map((name) => join(folder, name)));
@@ -100,7 +102,7 @@ const steps = {
     await link("large.bin").waitFor();
     deepEqual(await page.locator("tbody th").allInnerTexts(), [NASTY, "large.bin", "table.csv"]);
   },
-  "an upload that broke goes on where it was, also after the page was closed": async () => {
+  "resumes a failed upload after a page reload": async () => {
     const parts = [];
     page.on("request", (request) => {
       const part = new URL(request.url()).searchParams.get("partNumber");
@@ -120,7 +122,7 @@ const steps = {
     deepEqual(parts, ["2"]);
     await button("Close").click();
   },
-  "text of users stays text": async () => {
+  "does not interpret keys or contents as markup": async () => {
     await link(NASTY).click();
     await page.locator("pre", { hasText: "<script>" }).waitFor();
     match(await page.title(), /^<img src=x/);
@@ -128,14 +130,14 @@ const steps = {
     await link("table.csv").click();
     await page.getByRole("cell", { name: "a, b" }).waitFor();
   },
-  "a large file comes back as it was": async () => {
+  "downloads a large file intact": async () => {
     await page.goBack();
     await link("large.bin").click();
     const [download] = await Promise.all([page.waitForEvent("download"), link("Download").click()]);
     equal(download.suggestedFilename(), "large.bin");
     equal(sha(await readFile(await download.path())), sha(files["large.bin"]));
   },
-  "files are deleted after a question": async () => {
+  "deletes files after confirmation": async () => {
     await link(BUCKET).click();
     await page.getByLabel(`Select ${NASTY}`).check();
     await button("Delete").click();
@@ -144,13 +146,13 @@ const steps = {
     await link(NASTY).waitFor({ state: "detached" });
     equal(await link("table.csv").count(), 1);
   },
-  "a folder is shared for a day with somebody who has no keys": async () => {
+  "shares a folder with an anonymous user for a day": async () => {
     await button("Share this bucket").click();
-    ok(await field("a day", dialog()).isChecked());
+    ok(await field("1 day", dialog()).isChecked());
     // The page was loaded anew, and a link for a day outlasts root's session.
-    await field(`Secret key of ${KEYS.access}`, dialog()).fill(KEYS.secret);
+    await field(`Secret key for ${KEYS.access}`, dialog()).fill(KEYS.secret);
     await button("Continue", dialog()).click();
-    await button("Make the link", dialog()).click();
+    await button("Create link", dialog()).click();
     const url = await field("Link", dialog()).inputValue();
     match(url, /X-Amz-Expires=86400/);
     await picture("console-share");
@@ -162,24 +164,25 @@ const steps = {
     await stranger.context().close();
     await button("Close", dialog()).click();
   },
-  "the overview says which node is missing, and what to do": async () => {
+  "the overview names the node that is down and links to troubleshooting": async () => {
     await link("Overview").click();
-    await heading(/n7 does not answer; any \d more may be lost/).waitFor();
+    await heading(/\b(n|node )7\b/i).waitFor();
+    await page.getByText(/^[1-3] more nodes? or/).waitFor();
     await picture("console-overview");
-    await link("What to do").click();
+    await link("Troubleshoot").click();
     await heading("Node 7").waitFor();
     await page.getByText("systemctl start tenfour@node").first().waitFor();
     await cluster.signal("node-07", "SIGCONT");
   },
-  "a user is made, may read one bucket, and sees nothing else": async () => {
+  "a new read-only user can browse a bucket but not upload or see the cluster": async () => {
     await link("Users").click();
     await button("New user").click();
     await field("Name", dialog()).fill("alice");
-    await button("Make it", dialog()).click();
+    await button("Create", dialog()).click();
     await heading("alice").waitFor();
     await field("Policy").selectOption({ label: "AmazonS3ReadOnlyAccess" });
-    await button("Give it").click();
-    await button("Take away AmazonS3ReadOnlyAccess").waitFor();
+    await button("Attach").click();
+    await button("Remove AmazonS3ReadOnlyAccess").waitFor();
     await button("New access key").click();
     const [access, secret] = [
       await field("Access key", dialog()).inputValue(),
@@ -200,14 +203,14 @@ const steps = {
     await button("Disable").click();
     await button("Enable").waitFor();
     await alice.reload();
-    await alice.getByText("is not taken any more").waitFor();
+    await alice.getByText("is no longer valid").waitFor();
     await alice.context().close();
   },
   ...objectSteps(page, cluster),
-  "nothing was loaded from elsewhere, and no script of a user ran": async () => {
+  "makes no third-party requests and runs no user-supplied script": async () => {
     deepEqual(faults, []);
   },
-  "the pages are made for screen readers, too": async () => {
+  "the pages pass the accessibility checks": async () => {
     for (const place of [
       "overview",
       "hosts",
@@ -240,7 +243,7 @@ for (const [name, step] of Object.entries(steps)) {
     const pages = browser.contexts().flatMap((one) => one.pages());
     for (const [number, one] of pages.entries())
       await one.screenshot({ path: `build/failed-${number + 1}.png` }).catch(() => undefined);
-    console.error(`FAILED  ${name}: ${error.message}\n${told}\nThe pages as they were: console/web/build/failed-*.png`);
+    console.error(`FAILED  ${name}: ${error.message}\n${told}\nScreenshots: console/web/build/failed-*.png`);
     status = 1;
     break;
   }

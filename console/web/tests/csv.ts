@@ -2,7 +2,7 @@ import { deepEqual } from "node:assert/strict";
 import { test } from "node:test";
 import { rows } from "../src/lib/csv.ts";
 
-test("fields may be quoted, and the delimiter is found", () => {
+test("parses quoted fields and detects the delimiter", () => {
   deepEqual(rows('a;"b;""c""\nd"\r\n1;2', 10), [
     ["a", 'b;"c"\nd'],
     ["1", "2"],

@@ -6,7 +6,7 @@ import { href, read } from "../src/lib/route.ts";
 
 const NASTY = "a b+c/<img src=x onerror=alert(1)>'\"&%41 ü\u{1f600}#?=";
 
-test("keys become paths that signatures cover, and addresses that come back the same", () => {
+test("keys are encoded for signing and survive a round trip through a route", () => {
   equal(pathOf("b", "a b/c+(d)*'!~.txt"), "/b/a%20b/c%2B%28d%29%2A%27%21~.txt");
   equal(decodeURIComponent(encode(NASTY)), NASTY);
   equal(decoded("a+b%2Bc%01"), "a b+c\u0001");
@@ -14,22 +14,22 @@ test("keys become paths that signatures cover, and addresses that come back the 
   equal(read("").page, "overview");
 });
 
-test("keys that browsers take for other paths are known", () => {
+test("detects keys that browsers would normalize", () => {
   equal(["a/../b", "./a", "a/.", ".."].some(isReachable), false);
   equal(["a..b/c", "...", "a//b"].every(isReachable), true);
 });
 
-test("text is text in XML and HTML", () => {
+test("escapes text for XML and HTML", () => {
   equal(escaped('<a href="x">&\'</a>\r'), "&lt;a href=&quot;x&quot;&gt;&amp;&#39;&lt;/a&gt;&#13;");
 });
 
-test("the name before a bucket's name is one, and has no other between", () => {
+test("computes the valid bucket name that immediately precedes another", () => {
   equal(before("photos"), `photor${"z".repeat(57)}`);
   equal(before("team-0"), `team-.${"z".repeat(57)}`);
   equal(before("a.0"), `a.-${"z".repeat(60)}`);
 });
 
-test("CRC-32 is that of everybody else, in one piece or in several", () => {
+test("CRC-32 matches the check value and can be computed incrementally", () => {
   equal(crc32(utf8("123456789")), 0xcbf43926);
   const bytes = new Uint8Array(1000).map((_, index) => (index * 7) % 251);
   equal(crc32(bytes.subarray(333), crc32(bytes.subarray(0, 333))), crc32(bytes));

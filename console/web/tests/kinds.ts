@@ -2,14 +2,14 @@ import { equal } from "node:assert/strict";
 import { test } from "node:test";
 import { kindOf, textOf } from "../src/lib/kinds.ts";
 
-test("a type counts before a name, and HTML is text", () => {
+test("the content type overrides the extension, and HTML is shown as text", () => {
   equal(kindOf("image/png", "a.txt"), "image");
   equal(kindOf("application/octet-stream", "a.JPG"), "image");
   equal(kindOf("text/html", "a.png"), "text");
   equal(kindOf("", "a.mp4"), "video");
 });
 
-test("bytes are text when they are whole UTF-8, but for a last character that is cut off", () => {
+test("accepts only valid UTF-8, except for a truncated last character", () => {
   const bytes = new TextEncoder().encode("aü");
   equal(textOf(bytes, false), "aü");
   equal(textOf(bytes.subarray(0, 2), true), "a");

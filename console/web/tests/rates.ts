@@ -12,12 +12,12 @@ const counted = (uptime: number, gets: number, errors: number, gateway = "g") =>
   ],
 });
 
-test("rates are differences of two answers of one gateway", () => {
+test("computes rates from two samples of one gateway", () => {
   const [row] = rates(counted(10, 100, 0), counted(12, 140, 2));
   deepEqual([row?.perSecond, row?.errorsPerSecond, row?.p50, row?.total], [21, 1, 0.5, 142]);
 });
 
-test("a gateway that began anew, or another one, is not compared", () => {
+test("ignores the previous sample after a restart or from another gateway", () => {
   equal(rates(counted(100, 1000, 0), counted(10, 20, 0))[0]?.perSecond, 2);
   equal(rates(counted(5, 10, 0, "other"), counted(10, 20, 0))[0]?.perSecond, 2);
 });

@@ -2,7 +2,7 @@ import { doesNotMatch, equal, match } from "node:assert/strict";
 import { test } from "node:test";
 import { isPage, page, pageName } from "../src/lib/share.ts";
 
-test("a page of links has names as text, and knows itself", () => {
+test("a share page escapes file names and is recognized by its name", () => {
   const until = new Date(2026, 11, 25, 5, 40);
   const name = "<img src=x onerror=alert(1)>.png";
   const html = page("a & b", [{ name, bytes: 2048, url: "http://h/b/k?a=1&b='\"" }], until);

@@ -14,14 +14,14 @@ const host = "examplebucket.s3.amazonaws.com";
 const signatureOf = (headers: Record<string, string>): string | undefined =>
   headers.authorization?.match(/Signature=([0-9a-f]{64})$/)?.[1];
 
-test("a GET of a range is signed as Amazon signs it", () => {
+test("the signature of a ranged GET matches Amazon's example", () => {
   const of = { method: "GET", host, path: "/test.txt", query: [] };
   const headers = signed(scope, of, { Range: "bytes=0-9" }, digest(""));
   equal(signatureOf(headers), "f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41");
   match(headers.authorization ?? "", /SignedHeaders=host;range;x-amz-content-sha256;x-amz-date,/);
 });
 
-test("a listing is signed with its query in order", () => {
+test("sorts the query parameters before signing", () => {
   const query: [string, string][] = [
     ["prefix", "J"],
     ["max-keys", "2"],
@@ -30,7 +30,7 @@ test("a listing is signed with its query in order", () => {
   equal(signatureOf(headers), "34b48302e7b5fa45bde8084f4b7868a86f0a534bc59db6670ed5711ef69dc6f7");
 });
 
-test("a presigned URL is the one of Amazon's example", () => {
+test("a presigned URL matches Amazon's example", () => {
   const url = presigned(scope, { method: "GET", host, path: "/test.txt", query: [] }, 86_400);
   match(url, /^\/test\.txt\?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=AKIAIOSFODNN7EXAMPLE%2F20130524%2F/);
   match(url, /&X-Amz-Signature=aeeed9bbccd4d02ee5c0109b86d86835f995330da4c265957d157751f604d404$/);

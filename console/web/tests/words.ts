@@ -2,7 +2,7 @@ import { deepEqual, equal } from "node:assert/strict";
 import { test } from "node:test";
 import { bytes, counted, duration, latency, nameOf } from "../src/lib/words.ts";
 
-test("figures are short and honest", () => {
+test("formats sizes, durations, latencies and counts", () => {
   deepEqual([0, 1, 1023, 1024, 15_000_000, 2 ** 40].map(bytes), [
     "0 bytes",
     "1 byte",
@@ -16,6 +16,6 @@ test("figures are short and honest", () => {
   equal(counted(1234, "file"), "1,234 files");
 });
 
-test("a name is the last part of a key", () => {
+test("the base name is the last segment of a key", () => {
   deepEqual(["a/b.txt", "a/b/", "b", ""].map(nameOf), ["b.txt", "b/", "b", "/"]);
 });

@@ -29,7 +29,7 @@ function reachable(key: string | undefined): void {
   if (key !== undefined && !isReachable(key)) {
     throw new Refusal(
       "UnreachableKey",
-      "Browsers take “.” and “..” out of addresses, so this key cannot be opened here. Another client can: aws s3 cp.",
+      "Browsers remove “.” and “..” from URLs, so the console cannot open this key. Use another client, such as aws s3 cp.",
       400,
     );
   }

@@ -7,7 +7,7 @@ import type { Tree } from "./xml.ts";
 /** IAM takes no sessions of users, since they could make themselves keys that outlive them: the user's own key signs. */
 export class Locked extends Refusal {
   constructor() {
-    super("Locked", "This needs your secret key again.", 403);
+    super("Locked", "Enter your secret key again to continue.", 403);
   }
 }
 

@@ -41,14 +41,14 @@ export function refusalOf(status: number, text: string): Refusal {
   const error = root.name === "ErrorResponse" ? root.child("Error") : root;
   const code = error.text("Code");
   if (code) return new Refusal(code, error.text("Message") || code, status);
-  const reason = { 403: "you may not do this", 404: "it is not there", 503: "the gateway is busy" }[status];
-  return new Refusal(String(status), `The gateway answered with ${status}${reason ? `: ${reason}` : ""}.`, status);
+  const reason = { 403: "access denied", 404: "not found", 503: "the gateway is busy" }[status];
+  return new Refusal(String(status), `The gateway returned HTTP ${status}${reason ? `: ${reason}` : ""}.`, status);
 }
 
 export const inWords = (error: unknown): string => {
   if (!(error instanceof Error)) return String(error);
-  return error instanceof Refusal && error.isDenied && !/not authorized|may not/i.test(error.message)
-    ? `You may not do this: ${error.message}`
+  return error instanceof Refusal && error.isDenied && !/not authorized|not allowed|may not|denied/i.test(error.message)
+    ? `Access denied: ${error.message}`
     : error.message;
 };
 
@@ -56,6 +56,10 @@ export const inWords = (error: unknown): string => {
 export async function reach(url: string, init: RequestInit): Promise<Response> {
   return fetch(url, { cache: "no-store", credentials: "omit", ...init }).catch((error: unknown) => {
     if (init.signal?.aborted) throw error;
-    throw new Refusal("NoAnswer", "The gateway does not answer. Does it run, and is this computer connected to it?", 0);
+    throw new Refusal(
+      "NoAnswer",
+      "Cannot reach the gateway. Check that it is running and that your network connection works.",
+      0,
+    );
   });
 }

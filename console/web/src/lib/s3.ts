@@ -166,7 +166,7 @@ export async function remove(bucket: string, entries: Pick<Entry, "key" | "versi
   const errors = answer.children("Error");
   const first = errors[0];
   if (first) {
-    const others = errors.length > 1 ? ` ${errors.length - 1} more were not deleted either.` : "";
+    const others = errors.length > 1 ? ` ${errors.length - 1} more could not be deleted.` : "";
     throw new Refusal(first.text("Code"), `${first.text("Key")}: ${first.text("Message")}.${others}`, 403);
   }
 }

@@ -109,9 +109,9 @@ async function begin(keys: Keys, region: string): Promise<void> {
 /** Why keys were not taken, where the gateway's own words are for programmers. */
 function mistyped(error: unknown): unknown {
   if (!(error instanceof Refusal)) return error;
-  if (hasEnded(error)) return new Refusal(error.code, "There is no such access key, or it is disabled.", 403);
+  if (hasEnded(error)) return new Refusal(error.code, "The access key does not exist or is disabled.", 403);
   if (error.code === "SignatureDoesNotMatch" && !/expired|current/i.test(error.message)) {
-    return new Refusal(error.code, "The secret key does not belong to this access key.", 403);
+    return new Refusal(error.code, "The secret key does not match this access key.", 403);
   }
   return error;
 }
@@ -170,9 +170,9 @@ export async function current(): Promise<Session> {
     });
     await renewing.catch(ended);
   } else if (left <= 0) {
-    leave("Your session has ended. Sign in again to go on where you were.");
+    leave("Your session has expired. Sign in again to continue.");
   }
-  if (!session.value) throw new Refusal("SignedOut", "Your session has ended.", 403);
+  if (!session.value) throw new Refusal("SignedOut", "Your session has expired.", 403);
   return session.value;
 }
 
@@ -195,7 +195,7 @@ export function ended(error: unknown): never {
   if (error instanceof Refusal && error.code === "AccessDenied") look();
   if (hasEnded(error) && session.value) {
     leave(
-      `The access key ${session.value.accessKey} is not taken any more: its session is over, or it was disabled or deleted.`,
+      `The access key ${session.value.accessKey} is no longer valid: its session expired, or the key was disabled or deleted.`,
     );
   }
   throw error;

@@ -37,7 +37,7 @@ export function page(folder: string, files: Shared[], until: Date): string {
 <title>${escaped(folder)}</title>
 <style>${STYLE}</style>
 <h1>${escaped(folder)}</h1>
-<p>${counted(files.length, "file")}, ${size}. The links work until ${when(until)}.</p>
+<p>${counted(files.length, "file")}, ${size}. The links expire on ${when(until)}.</p>
 <table>
 ${rows.join("\n")}
 </table>

@@ -65,7 +65,7 @@ async function sendOnce(call: Call, body: Blob, signal: AbortSignal, told: (sent
     request.upload.onprogress = (event) => told(event.loaded);
     request.onloadend = () => signal.removeEventListener("abort", stop);
     request.onabort = () => reject(new DOMException("cancelled", "AbortError"));
-    request.onerror = () => reject(new Refusal("NoAnswer", "The connection to the gateway broke.", 0));
+    request.onerror = () => reject(new Refusal("NoAnswer", "The connection to the gateway was lost.", 0));
     request.onload = () => {
       if (request.status !== 200) return reject(refusalOf(request.status, request.responseText));
       const lines = request.getAllResponseHeaders().trim().split("\r\n");
@@ -117,7 +117,7 @@ async function whole(job: Job): Promise<void> {
 /** The checksum of a file or a part of it. */
 async function read(part: Blob): Promise<string> {
   return checksum(part).catch(() => {
-    throw new Refusal("Unreadable", "The file cannot be read any more: was it changed, moved or deleted?", 400);
+    throw new Refusal("Unreadable", "The file can no longer be read. It may have been changed, moved or deleted.", 400);
   });
 }
 

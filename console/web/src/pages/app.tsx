@@ -95,7 +95,7 @@ function Frame({ me, now }: { me: Whoami; now: Route }) {
   return (
     <>
       <button type="button" class="skip" onClick={() => main.current?.focus()}>
-        Skip to the content
+        Skip to content
       </button>
       <header class="frame">
         <a class="brand" href={href("")}>

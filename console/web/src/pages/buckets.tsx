@@ -37,7 +37,7 @@ export function BucketList({ me }: PageProps) {
     <>
       <Heading>Buckets</Heading>
       <div class="tools">
-        <Field label="Find by the beginning of the name" type="search" value={sought} onInput={setSought} />
+        <Field label="Filter by prefix" type="search" value={sought} onInput={setSought} />
         <button type="button" class="main" onClick={() => setMaking(true)}>
           New bucket
         </button>
@@ -46,9 +46,7 @@ export function BucketList({ me }: PageProps) {
       {!pages.value && !pages.error && <Waiting />}
       {isEmpty && (
         <p>
-          {prefix
-            ? `No bucket begins with “${prefix}”.`
-            : "There are no buckets yet that you may see. Make one, and drop files into it."}
+          {prefix ? `No bucket name starts with “${prefix}”.` : "You have no buckets yet. Create one to upload files."}
         </p>
       )}
       {pages.items.length > 0 && (
@@ -68,7 +66,7 @@ export function BucketList({ me }: PageProps) {
                   </>
                 )}
                 <th scope="col" class="aside">
-                  Made
+                  Created
                 </th>
               </tr>
             </thead>
@@ -108,12 +106,12 @@ function NewBucket({ onClose }: { onClose: () => void }) {
     go("bucket", { bucket: name });
   };
   return (
-    <Ask title="New bucket" verb="Make it" act={act} onClose={onClose} isMissing={!name}>
+    <Ask title="New bucket" verb="Create" act={act} onClose={onClose} isMissing={!name}>
       <Field
         label="Name"
         value={name}
         onInput={setName}
-        hint="3 to 63 lower-case letters, digits, dots and hyphens. It cannot be changed later."
+        hint="3 to 63 lower-case letters, digits, dots and hyphens. A bucket cannot be renamed."
         autofocus
         required
       />

@@ -23,10 +23,10 @@ export function offers(node: Node): Offer[] {
   const held = bytes(usedOf(node).used);
   const gone: Offer = {
     deed: "remove",
-    verb: "Remove for good",
-    title: `Remove node ${node.id} for good?`,
-    when: "It is gone with its disks, and does not come back.",
-    what: `Node ${node.id} leaves the cluster for ever, and what it held (${held}) is rebuilt on the others at once, from what they have. It is refused if objects would be lost.`,
+    verb: "Remove permanently",
+    title: `Permanently remove node ${node.id}?`,
+    when: "Use this if the node and its disks are permanently lost.",
+    what: `Node ${node.id} is permanently removed from the cluster, and its data (${held}) is rebuilt immediately from the other nodes. The request is rejected if objects would be lost.`,
     isDangerous: true,
     // What it held is being rebuilt already: it goes when nothing needs it.
     options: node.targets.every((disk) => disk.state === "lost") ? {} : { force: true },
@@ -35,29 +35,29 @@ export function offers(node: Node): Offer[] {
     deed: "drain",
     verb: "Drain",
     title: `Drain node ${node.id}?`,
-    when: "Everything on it moves to the others: to take the host out, or to work on it for long.",
-    what: `What node ${node.id} holds (${held}) moves to the others. It serves until everything is there, and clients notice nothing. Then you can remove it, or take it back.`,
+    when: "Move all its data to other nodes, before decommissioning or long maintenance.",
+    what: `The data on node ${node.id} (${held}) moves to the other nodes. The node keeps serving until the move completes, so clients are not affected. You can then remove the node or cancel the drain.`,
   };
   const replace: Offer = {
     deed: "replace",
-    verb: "Replace by a new node",
+    verb: "Replace with a new node",
     title: `Replace node ${node.id}?`,
-    when: "A new host takes its place: each byte is copied once.",
-    what: `What node ${node.id} holds (${held}) is copied to the new node, and nothing else moves. The old one serves until that is done, and is empty then.`,
+    when: "Copy its data directly to a new node.",
+    what: `The data on node ${node.id} (${held}) is copied to the new node; no other data moves. The old node keeps serving until the copy completes, and is then empty.`,
   };
   const back: Offer = {
     deed: "add",
-    verb: "End the drain",
-    title: `End the drain of node ${node.id}?`,
-    when: "It is to stay after all.",
-    what: `Node ${node.id} is no longer emptied, and is given its share of what is stored again.`,
+    verb: "Cancel drain",
+    title: `Cancel the drain of node ${node.id}?`,
+    when: "Keep the node in the cluster.",
+    what: `Node ${node.id} stops draining and receives its share of the data again.`,
   };
   const letIn: Offer = {
     deed: "add",
-    verb: "Let in",
-    title: `Let node ${node.id} in?`,
-    when: "It is new, and ready to store.",
-    what: `A part of what is stored moves to the new disks of node ${node.id}. Clients notice nothing. If more new nodes are to come, let them in together: then it moves only once.`,
+    verb: "Add to cluster",
+    title: `Add node ${node.id} to the cluster?`,
+    when: "Start storing data on its new disks.",
+    what: `Some data is rebalanced onto the new disks of node ${node.id}. Clients are not affected. If you are adding several nodes, add them together so that data moves only once.`,
   };
   switch (node.state) {
     case "up":
@@ -70,8 +70,8 @@ export function offers(node: Node): Offer[] {
       return [
         {
           ...gone,
-          when: "Everything it had is elsewhere.",
-          what: `Node ${node.id} leaves the cluster for ever: its process ends, and its folders can be deleted. Nothing is stored on it any more.`,
+          when: "All its data has moved to other nodes.",
+          what: `Node ${node.id} holds no data and is permanently removed from the cluster. Its process exits, and you can delete its data directories.`,
           options: {},
         },
         back,
@@ -82,10 +82,10 @@ export function offers(node: Node): Offer[] {
       return [
         {
           deed: "return",
-          verb: "Let return",
-          title: `Let node ${node.id} return?`,
-          when: "Its host is repaired, and its disks are sound.",
-          what: `Node ${node.id} may serve again. Start its process after this: systemctl start tenfour@node.`,
+          verb: "Return to service",
+          title: `Return node ${node.id} to service?`,
+          when: "Use this if its host is repaired and its disks are intact.",
+          what: `Node ${node.id} is allowed to serve again. Start its process afterwards: systemctl start tenfour@node.`,
         },
         gone,
       ];
@@ -106,11 +106,11 @@ export function Deeds({ node, cluster, done }: { node: Node; cluster: Cluster; d
   const isHeirMissing = asked?.deed === "replace" && !heir;
   return (
     <section aria-labelledby="deeds">
-      <h2 id="deeds">What you can do</h2>
+      <h2 id="deeds">Actions</h2>
       {node.state === "DOWN" && (
         <p>
-          First look whether the host runs, then start the node there: <code>systemctl start tenfour@node</code>. Its
-          log says why it ended: <code>journalctl -u tenfour@node</code>.
+          Check that the host is up, then start the node: <code>systemctl start tenfour@node</code>. Its log shows why
+          it stopped: <code>journalctl -u tenfour@node</code>.
         </p>
       )}
       <ul class="deeds">
@@ -135,13 +135,13 @@ export function Deeds({ node, cluster, done }: { node: Node; cluster: Cluster; d
           <p>{asked.what}</p>
           {isHeirMissing && (
             <p class="notice">
-              No new node waits. Install tenfour on the new host, with an <code>id</code> that the cluster never had,
-              and start it: it shows up by itself.
+              No new node is waiting to be added. Install tenfour on the new host with an <code>id</code> that this
+              cluster has never used, and start it. It appears here automatically.
             </p>
           )}
           {asked.deed === "replace" && waiting.length > 0 && (
             <Choice
-              label="The new node"
+              label="New node"
               value={heir}
               choices={waiting.map((id) => [String(id), `Node ${id}`])}
               onChoose={setBy}

@@ -45,16 +45,15 @@ export function Delete({ bucket, entries, done, onClose }: DeleteProps) {
     <Ask title={`Delete ${what}?`} verb="Delete" isDangerous act={act} onClose={onClose}>
       {folders.length > 0 && (
         <p>
-          {folders.length === 1 ? "The folder goes" : "Folders go"} with everything in{" "}
-          {folders.length === 1 ? "it" : "them"}: {holds.value ?? "counting…"}.
+          This deletes everything in the {folders.length === 1 ? "folder" : "folders"}: {holds.value ?? "counting…"}.
         </p>
       )}
       <p>
         {isForGood
-          ? "These versions are gone for good; a “deleted” one that goes brings its file back."
+          ? "These versions are deleted permanently. Deleting a delete marker restores its file."
           : keeps.value === "Enabled"
-            ? "This bucket keeps versions: under “Older versions and deleted files” you can bring them back."
-            : "This cannot be undone: the bucket keeps no versions."}
+            ? "Versioning is enabled, so you can restore deleted files under “Show versions”."
+            : "This cannot be undone: versioning is not enabled for this bucket."}
       </p>
       {gone > 0 && <p role="status">{count(gone)} deleted…</p>}
     </Ask>

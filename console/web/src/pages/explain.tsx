@@ -30,7 +30,7 @@ export function Explain({ bucket, me }: { bucket: string; me: Whoami }) {
   };
   return (
     <section aria-labelledby="explain">
-      <h2 id="explain">May somebody do this?</h2>
+      <h2 id="explain">Check access</h2>
       <form class="tools" onSubmit={submit}>
         <Field label="User or access key" value={user} onInput={setUser} required />
         <Field label="Action" value={action} onInput={setAction} list={ACTIONS} required />

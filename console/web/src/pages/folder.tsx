@@ -52,7 +52,7 @@ export function Folder({ of }: PageProps) {
   const upload = (files: Chosen[]) => {
     if (!files.length) return;
     send(bucket, folder, files);
-    say(`${counted(files.length, "file")} on the way to ${bucket}/${folder}`);
+    say(`Uploading ${counted(files.length, "file")} to ${bucket}/${folder}`);
   };
   const finished = () => {
     setPicked(new Set());
@@ -84,14 +84,14 @@ export function Folder({ of }: PageProps) {
         )}
       </div>
       <div class="tools">
-        <Field label="Find by the beginning of the name" type="search" value={sought} onInput={setSought} />
+        <Field label="Filter by prefix" type="search" value={sought} onInput={setSought} />
         <label class="tick">
           <input type="checkbox" checked={hasVersions} onChange={(event) => setVersions(event.currentTarget.checked)} />
-          Older versions and deleted files
+          Show versions
         </label>
       </div>
       {entries.length > 0 && (
-        <section class="picked" aria-label="What is selected">
+        <section class="picked" aria-label="Selection">
           <span role="status">{entries.length} selected</span>
           {!hasVersions && (
             <button type="button" onClick={() => setAsked("share")}>
@@ -107,7 +107,7 @@ export function Folder({ of }: PageProps) {
             Delete
           </button>
           <button type="button" class="plain" onClick={() => setPicked(new Set())}>
-            Select none
+            Clear selection
           </button>
         </section>
       )}
@@ -116,8 +116,8 @@ export function Folder({ of }: PageProps) {
       {pages.value && !items.length && (
         <p class="empty">
           {sought
-            ? `Nothing here begins with “${sought}”.`
-            : "Nothing is here yet. Drop files or folders on this page."}
+            ? `No name here starts with “${sought}”.`
+            : "No files yet. Drop files or folders on this page to upload them."}
         </p>
       )}
       {items.length > 0 && (
@@ -128,7 +128,7 @@ export function Folder({ of }: PageProps) {
                 <th class="pick">
                   <input
                     type="checkbox"
-                    aria-label="Select all that are shown"
+                    aria-label="Select all on this page"
                     checked={isAll}
                     onChange={() => setPicked(isAll ? new Set() : new Set(items.map(idOf)))}
                   />
@@ -138,7 +138,7 @@ export function Folder({ of }: PageProps) {
                   Size
                 </th>
                 <th scope="col" class={hasVersions ? "" : "aside"}>
-                  {hasVersions ? "Version of" : "Changed"}
+                  {hasVersions ? "Version date" : "Last modified"}
                 </th>
               </tr>
             </thead>
@@ -197,7 +197,7 @@ interface RowProps {
 
 function Row({ bucket, folder, entry, hasVersions, isPicked, onPick }: RowProps) {
   const { key, isFolder, version, isLatest, isMarker } = entry;
-  const name = key.slice(folder.length) || "(the folder itself)";
+  const name = key.slice(folder.length) || "(folder marker)";
   const target = isFolder
     ? href("bucket", { bucket, prefix: key })
     : href("object", { bucket, key, version: isMarker ? undefined : version });
@@ -222,7 +222,7 @@ function Row({ bucket, folder, entry, hasVersions, isPicked, onPick }: RowProps)
         {!isMarker &&
           hasVersions &&
           !isFolder &&
-          (isLatest ? <State kind="ok">current</State> : <State kind="plain">older</State>)}
+          (isLatest ? <State kind="ok">current</State> : <State kind="plain">noncurrent</State>)}
       </td>
     </tr>
   );
@@ -236,7 +236,7 @@ function NewFolder({ bucket, folder, onClose }: { bucket: string; folder: string
     go("bucket", { bucket, prefix: key });
   };
   return (
-    <Ask title="New folder" verb="Make it" act={act} onClose={onClose} isMissing={!name.trim()}>
+    <Ask title="New folder" verb="Create" act={act} onClose={onClose} isMissing={!name.trim()}>
       <Field label="Name" value={name} onInput={setName} autofocus required />
     </Ask>
   );
@@ -287,7 +287,7 @@ function DropArea({
     event.preventDefault();
     setOver(false);
     if (event.dataTransfer)
-      void dropped(event.dataTransfer).then(onFiles, () => say("What was dropped cannot be read."));
+      void dropped(event.dataTransfer).then(onFiles, () => say("The dropped files could not be read."));
   };
   return (
     // biome-ignore lint/a11y/noStaticElementInteractions: dropping is another way to do what the buttons do

@@ -12,9 +12,9 @@ const FIRST_OF_REPLACED = 1_000_000;
 
 export function Host({ of, me }: PageProps) {
   const { value, error, reload } = useCluster();
-  if (!value) return error ? <Failure error={error} retry={reload} /> : <Waiting what="Asking the cluster" />;
+  if (!value) return error ? <Failure error={error} retry={reload} /> : <Waiting what="Loading cluster status" />;
   const node = value.nodes.find(({ id }) => String(id) === of.id);
-  if (!node) return <p>The cluster has no node {of.id} any more.</p>;
+  if (!node) return <p>Node {of.id} is not in the cluster.</p>;
   const broken = node.targets.filter((disk) => disk.healthy === false && !disk.late);
   const hasFolders = node.targets.some(({ folder }) => folder);
   const chosen = broken.find((disk) => String(disk.id) === of.disk) ?? broken[0];
@@ -29,9 +29,9 @@ export function Host({ of, me }: PageProps) {
         <span>{hostOf(node)}</span>
         {node.rack && <span>in {node.rack}</span>}
         {node.state !== "up" && (node.silent_ms ?? 0) > 5000 && (
-          <span>last heard {duration((node.silent_ms ?? 0) / 1000)} ago</span>
+          <span>last seen {duration((node.silent_ms ?? 0) / 1000)} ago</span>
         )}
-        {node.shards_left > 0 && <span>{counted(node.shards_left, "shard")} to rebuild on it</span>}
+        {node.shards_left > 0 && <span>{counted(node.shards_left, "shard")} to rebuild</span>}
       </p>
       {Boolean(error) && <Failure error={error} />}
       <section aria-labelledby="disks">
@@ -43,7 +43,7 @@ export function Host({ of, me }: PageProps) {
                 <th scope="col">Disk</th>
                 <th scope="col">State</th>
                 <th scope="col">Used</th>
-                {hasFolders && <th scope="col">Folder</th>}
+                {hasFolders && <th scope="col">Directory</th>}
               </tr>
             </thead>
             <tbody>
@@ -58,21 +58,21 @@ export function Host({ of, me }: PageProps) {
       {may(me, "tenfour:UpdateCluster") ? (
         <Deeds node={node} cluster={value} done={reload} />
       ) : (
-        <p class="quiet">You may look at the cluster and not change it: that takes the right tenfour:UpdateCluster.</p>
+        <p class="quiet">You have read-only access. Changes require the permission tenfour:UpdateCluster.</p>
       )}
     </>
   );
 }
 
 function stateOf(disk: Disk, node: Node) {
-  if (node.state === "DOWN" || node.state === "out") return <State kind="plain">as its node</State>;
-  if (disk.late) return <State kind="warning">is being opened</State>;
+  if (node.state === "DOWN" || node.state === "out") return <State kind="plain">node unavailable</State>;
+  if (disk.late) return <State kind="warning">opening</State>;
   if (disk.healthy === null && disk.state === "lost") return <State kind="plain">removed</State>;
   if (disk.healthy === false || disk.state === "lost") return <State kind="critical">out of service</State>;
-  if (disk.state === "waiting") return <State kind="plain">waits to be let in</State>;
+  if (disk.state === "waiting") return <State kind="plain">waiting to be added</State>;
   if (disk.state === "draining" && node.state === "empty") return <State kind="plain">empty</State>;
-  if (disk.state === "draining") return <State kind="warning">is being emptied</State>;
-  return <State kind="ok">serves</State>;
+  if (disk.state === "draining") return <State kind="warning">draining</State>;
+  return <State kind="ok">up</State>;
 }
 
 function DiskRow({ disk, node, hasFolders }: { disk: Disk; node: Node; hasFolders: boolean }) {
@@ -110,21 +110,22 @@ function NewDisk({ disk, node, cluster }: { disk: Disk; node: Node; cluster: Clu
   return (
     <section class="guide" aria-labelledby="new-disk">
       <h2 id="new-disk">Replace disk {disk.id}</h2>
-      <p>Nothing is lost: what the disk held is rebuilt from the other nodes.</p>
+      <p>The disk's data is rebuilt from the other nodes.</p>
       <ol>
         <li>
-          Put a new disk into the host {hostOf(node)}, with a file system on it, and mount it
+          Install a new disk in the host {hostOf(node)}, create a file system on it, and mount it
           {disk.folder && ` at ${disk.folder}`}.
         </li>
         <li>
-          In <code>node.toml</code> there, replace <code>id = {disk.id}</code> by <code>id = {next}</code>, which no
-          disk of this cluster ever had. Then restart the node: <code>systemctl restart tenfour@node</code>.
+          In <code>node.toml</code> on that host, replace <code>id = {disk.id}</code> with <code>id = {next}</code>,
+          which no disk in this cluster has ever used. Then restart the node:{" "}
+          <code>systemctl restart tenfour@node</code>.
         </li>
-        <li>The new disk shows up on this page and waits: let it in.</li>
+        <li>When the new disk appears on this page, add it to the cluster.</li>
       </ol>
       <p class="quiet">
-        Where <code>replace_lost = true</code>, as with <code>tenfour up</code>, an empty folder in the place of the old
-        one is enough: it is a new disk at the node's next start.
+        With <code>replace_lost = true</code>, as in <code>tenfour up</code>, an empty directory at the old path is
+        enough: the node uses it as a new disk at its next start.
       </p>
     </section>
   );

@@ -12,11 +12,11 @@ import { may, type PageProps } from "./props.ts";
 const SHOWN = 100;
 
 export const STATES: Record<Node["state"], { kind: "ok" | "warning" | "critical" | "plain"; words: string }> = {
-  up: { kind: "ok", words: "serves" },
-  DOWN: { kind: "critical", words: "does not answer" },
+  up: { kind: "ok", words: "up" },
+  DOWN: { kind: "critical", words: "down" },
   out: { kind: "critical", words: "out of service" },
-  waiting: { kind: "plain", words: "waits to be let in" },
-  draining: { kind: "warning", words: "is being emptied" },
+  waiting: { kind: "plain", words: "waiting to be added" },
+  draining: { kind: "warning", words: "draining" },
   empty: { kind: "plain", words: "empty" },
 };
 
@@ -34,8 +34,8 @@ export const hostOf = (node: Node): string => {
 export function StateOf({ node }: { node: Node }) {
   const out = node.targets.filter((disk) => disk.healthy === false).length;
   const { kind, words } = STATES[node.state];
-  if (node.state === "up" && node.suspected) return <State kind="warning">answers late</State>;
-  if (node.state === "up" && out) return <State kind="warning">serves without {counted(out, "disk")}</State>;
+  if (node.state === "up" && node.suspected) return <State kind="warning">slow to respond</State>;
+  if (node.state === "up" && out) return <State kind="warning">up, {counted(out, "disk")} out of service</State>;
   return <State kind={kind}>{words}</State>;
 }
 
@@ -44,7 +44,7 @@ export function Hosts({ me }: PageProps) {
   const [asked, setAsked] = useState(false);
   const [sought, setSought] = useState("");
   const [page, setPage] = useState(0);
-  if (!value) return error ? <Failure error={error} retry={reload} /> : <Waiting what="Asking the cluster" />;
+  if (!value) return error ? <Failure error={error} retry={reload} /> : <Waiting what="Loading cluster status" />;
   const matches = (node: Node) =>
     `${node.id} ${hostOf(node)} ${node.rack} ${STATES[node.state].words}`.includes(sought);
   const found = value.nodes.filter(matches);
@@ -66,17 +66,17 @@ export function Hosts({ me }: PageProps) {
       {value.waiting.length > 0 && (
         <div class="notice">
           <p>
-            New disks of {counted(value.waiting.length, "node")} ({value.waiting.join(", ")}) wait to be let in.
+            New disks on {counted(value.waiting.length, "node")} ({value.waiting.join(", ")}) are waiting to be added.
           </p>
           {may(me, "tenfour:UpdateCluster") && (
             <button type="button" class="main" onClick={() => setAsked(true)}>
-              Let them in
+              Add disks
             </button>
           )}
         </div>
       )}
       {value.nodes.length > SHOWN / 4 && (
-        <Field label="Find by number, address, rack or state" type="search" value={sought} onInput={setSought} />
+        <Field label="Filter by id, address, rack or state" type="search" value={sought} onInput={setSought} />
       )}
       <div class="scrolls">
         <table>
@@ -110,20 +110,20 @@ export function Hosts({ me }: PageProps) {
         <summary>Add a host</summary>
         <ol>
           <li>
-            Install tenfour on it as on the others, and give the node and each of its disks an <code>id</code> that the
-            cluster never had: from {Math.max(0, ...value.nodes.map((node) => node.id)) + 1} for nodes.
+            Install tenfour on the new host, and give the node and each of its disks an <code>id</code> that this
+            cluster has never used. Unused node ids start at {Math.max(0, ...value.nodes.map((node) => node.id)) + 1}.
           </li>
           <li>
-            Start it: <code>systemctl enable --now tenfour@node</code>. It shows up here and waits.
+            Start it: <code>systemctl enable --now tenfour@node</code>. It appears here, waiting to be added.
           </li>
-          <li>When all new hosts wait, let them in together: what is stored moves only once.</li>
+          <li>When all new hosts have appeared, add them together so that data moves only once.</li>
         </ol>
       </details>
       {asked && (
-        <Ask title="Let new disks in?" verb="Let them in" act={letIn} onClose={() => setAsked(false)}>
+        <Ask title="Add the new disks?" verb="Add disks" act={letIn} onClose={() => setAsked(false)}>
           <p>
-            A part of what is stored moves to the new disks of {value.waiting.map((id) => `node ${id}`).join(", ")}, at
-            the pace that is set for it. Clients notice nothing, and the overview says how long it takes.
+            Some data is rebalanced onto the new disks of {value.waiting.map((id) => `node ${id}`).join(", ")}, at the
+            configured rate. Clients are not affected. The overview shows the time left.
           </p>
         </Ask>
       )}
@@ -150,7 +150,7 @@ function Row({ node }: { node: Node }) {
       </td>
       <td>
         <Bar percent={percent} label={`${bytes(used)} of ${bytes(capacity)}`} />{" "}
-        <span class="small">{percent.toFixed(0)} %</span>
+        <span class="small">{percent.toFixed(0)}%</span>
       </td>
       <td class="aside">{hostOf(node)}</td>
       <td class="aside">{node.rack}</td>

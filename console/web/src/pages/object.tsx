@@ -43,7 +43,7 @@ export function ObjectPage({ of }: PageProps) {
       <Heading>{nameOf(key)}</Heading>
       {known.isLoading && !known.value && <Waiting />}
       {isGone ? (
-        <p class="notice">This file is deleted, or was never there.</p>
+        <p class="notice">This file was deleted or does not exist.</p>
       ) : (
         <Failure error={known.error} retry={known.reload} />
       )}
@@ -51,8 +51,8 @@ export function ObjectPage({ of }: PageProps) {
         <>
           <p class="facts">
             <span>{bytes(known.value.bytes)}</span>
-            <span>{known.value.type || "no type"}</span>
-            <span>changed {when(new Date(known.value.modified))}</span>
+            <span>{known.value.type || "no content type"}</span>
+            <span>modified {when(new Date(known.value.modified))}</span>
             {version && <State kind="plain">version {version}</State>}
           </p>
           <div class="tools">
@@ -79,7 +79,7 @@ export function ObjectPage({ of }: PageProps) {
             most={10}
           />
           <details class="more">
-            <summary>More about this file</summary>
+            <summary>Details</summary>
             <dl class="list">
               {[
                 ["Key", `${bucket}/${key}`],
@@ -135,11 +135,7 @@ function Versions({ bucket, objectKey: key, shown, reload }: VersionsProps) {
     let hasAcl = true;
     if (asked.isMarker) await remove(bucket, [asked]);
     else ({ hasAcl } = await restore(bucket, key, asked.version));
-    say(
-      hasAcl
-        ? "It is the current version now."
-        : "It is the current version now, but private: its ACL could not be restored.",
-    );
+    say(hasAcl ? "Version restored." : "Version restored as private: its ACL could not be restored.");
     found.reload();
     reload();
     go("object", { bucket, key });
@@ -151,13 +147,13 @@ function Versions({ bucket, objectKey: key, shown, reload }: VersionsProps) {
         <table>
           <thead>
             <tr>
-              <th scope="col">From</th>
+              <th scope="col">Date</th>
               <th scope="col">State</th>
               <th scope="col" class="number">
                 Size
               </th>
               <th scope="col">
-                <span class="heard">What to do with it</span>
+                <span class="heard">Actions</span>
               </th>
             </tr>
           </thead>
@@ -177,7 +173,7 @@ function Versions({ bucket, objectKey: key, shown, reload }: VersionsProps) {
                   ) : entry.isLatest ? (
                     <State kind="ok">current</State>
                   ) : (
-                    <State kind="plain">older</State>
+                    <State kind="plain">noncurrent</State>
                   )}
                 </td>
                 <td class="number">{entry.isMarker ? "" : bytes(entry.bytes)}</td>
@@ -204,7 +200,7 @@ function Versions({ bucket, objectKey: key, shown, reload }: VersionsProps) {
         >
           <p>
             {asked.isMarker
-              ? "The file is there again, as it was before it was deleted."
+              ? "This removes the delete marker, so the previous version becomes current again."
               : `A copy of the version from ${when(asked.modified)} becomes the current one, with its encryption, storage class, ACL, tags and metadata.`}
           </p>
           {mayReplaceNull && (

@@ -11,13 +11,13 @@ const EVERY_MS = 3000;
 
 export const useCluster = (): Loaded<Cluster> => useLoad(cluster, ["cluster"], EVERY_MS);
 
-const WORDS = { ok: "All is well", warning: "Something needs attention", critical: "Act now" };
+const WORDS = { ok: "Healthy", warning: "Warning", critical: "Critical" };
 
 export function Overview() {
   const { value, error, reload } = useCluster();
   return (
     <>
-      {!value && !error && <Waiting what="Asking the cluster" />}
+      {!value && !error && <Waiting what="Loading cluster status" />}
       {Boolean(error) && <Failure error={error} retry={reload} />}
       {value && <Report of={value} />}
       <TrafficPart />
@@ -46,14 +46,14 @@ function Report({ of }: { of: Cluster }) {
 
 /** How long a node has been silent, and what follows. */
 function silence(node: Node): string {
-  if (node.state === "out") return "is out of service. What it held is rebuilt on the other nodes.";
+  if (node.state === "out") return "is out of service. Its data is being rebuilt on the other nodes.";
   const seconds = (node.silent_ms ?? 0) / 1000;
-  const silent = seconds > 0 ? `has not answered for ${duration(seconds)}` : "does not answer";
-  return `${silent}. If it stays away for ten minutes (node_out_after_ms), what it holds is rebuilt on the others.`;
+  const silent = seconds > 0 ? `has not responded for ${duration(seconds)}` : "is not responding";
+  return `${silent}. If it stays down for ten minutes (node_out_after_ms), its data is rebuilt on the other nodes.`;
 }
 
 /** Notes about what is listed here with what to do about it. */
-const LISTED = /^(disk out of service|new disks wait)/i;
+const LISTED = /^(disk (is )?out of service|new disks (are )?wait)/i;
 
 function Troubles({ of }: { of: Cluster }) {
   const silent = of.nodes.filter((node) => node.state === "DOWN" || node.state === "out");
@@ -64,7 +64,7 @@ function Troubles({ of }: { of: Cluster }) {
   if (silent.length + disks.length + notes.length + of.waiting.length === 0) return null;
   return (
     <section aria-labelledby="troubles">
-      <h2 id="troubles">What needs attention</h2>
+      <h2 id="troubles">Problems</h2>
       <ul class="troubles">
         {silent.map((node) => (
           <li key={`node-${node.id}`}>
@@ -72,7 +72,7 @@ function Troubles({ of }: { of: Cluster }) {
               <strong>Node {node.id}</strong> {silence(node)}
             </p>
             <a class="button" href={href("host", { id: String(node.id) })}>
-              What to do
+              Troubleshoot
             </a>
           </li>
         ))}
@@ -82,21 +82,21 @@ function Troubles({ of }: { of: Cluster }) {
               <strong>
                 Disk {disk.id} of node {node.id}
               </strong>
-              {disk.folder && <> in {disk.folder}</>} {disk.late ? "is being opened" : "is out of service"}
+              {disk.folder && <> in {disk.folder}</>} {disk.late ? "is opening" : "is out of service"}
               {disk.why && `: ${disk.why}`}.
             </p>
             <a class="button" href={href("host", { id: String(node.id), disk: String(disk.id) })}>
-              {disk.late ? "Show it" : "Replace it"}
+              {disk.late ? "View" : "Replace"}
             </a>
           </li>
         ))}
         {of.waiting.length > 0 && (
           <li>
             <p>
-              <strong>New disks</strong> of {counted(of.waiting.length, "node")} wait to be let in.
+              <strong>New disks</strong> on {counted(of.waiting.length, "node")} are waiting to be added.
             </p>
             <a class="button" href={href("hosts")}>
-              Let them in
+              Add disks
             </a>
           </li>
         )}
@@ -126,9 +126,9 @@ function Repair({ of: { repair } }: { of: Cluster }) {
   if (repair.shards_left === 0) return <Figure name="Repair" main="Nothing to rebuild" />;
   const left = repair.seconds_left;
   return (
-    <Figure name="Repair" main={left ? `${duration(left)} left` : "Time left not known yet"}>
+    <Figure name="Repair" main={left ? `${duration(left)} left` : "Estimating time left"}>
       <p>
-        {counted(repair.shards_left, "shard")} to rebuild, {bytes(repair.bytes_per_second)} a second now.
+        {counted(repair.shards_left, "shard")} to rebuild, at {bytes(repair.bytes_per_second)}/s.
       </p>
     </Figure>
   );
@@ -142,11 +142,11 @@ function MayBeLost({ of }: { of: Cluster }) {
       ? "None: objects are unreadable"
       : `${counted(nodes, "more node")} or ${counted(disks, "disk")}`;
   return (
-    <Figure name="May be lost" main={main}>
+    <Figure name="Failure tolerance" main={main}>
       <p>
-        {of.stripes_unreadable > 0 && `${counted(of.stripes_unreadable, "stripe")} cannot be read now. `}
+        {of.stripes_unreadable > 0 && `${counted(of.stripes_unreadable, "stripe")} cannot be read. `}
         {`${replicas ? counted(replicas, "metadata replica") : "No metadata replica"}. `}
-        {!of.stripes_counted_all && "Not all objects could be looked at: it may be less."}
+        {!of.stripes_counted_all && "Not all objects were checked, so the actual tolerance may be lower."}
       </p>
     </Figure>
   );
@@ -155,10 +155,10 @@ function MayBeLost({ of }: { of: Cluster }) {
 function Room({ of: { space } }: { of: Cluster }) {
   const percent = space.capacity_bytes ? (space.used_bytes / space.capacity_bytes) * 100 : 0;
   return (
-    <Figure name="Room" main={`${bytes(space.object_bytes_left)} left`}>
-      <Bar percent={percent} label={`${percent.toFixed(0)} % of the disks are used`} />
+    <Figure name="Free capacity" main={bytes(space.object_bytes_left)}>
+      <Bar percent={percent} label={`${percent.toFixed(0)}% of disk capacity used`} />
       <p>
-        {bytes(space.used_bytes)} of {bytes(space.capacity_bytes)} used, parity included.
+        {bytes(space.used_bytes)} of {bytes(space.capacity_bytes)} used, including parity.
       </p>
     </Figure>
   );
@@ -166,13 +166,13 @@ function Room({ of: { space } }: { of: Cluster }) {
 
 function Moves({ of: { rebalancing } }: { of: Cluster }) {
   const slots = rebalancing.slots_moving + rebalancing.slots_waiting;
-  if (!slots) return <Figure name="Moving" main="Everything is in its place" />;
+  if (!slots) return <Figure name="Rebalancing" main="Nothing to move" />;
   const left = rebalancing.seconds_left;
-  const main = rebalancing.paused ? "Paused" : left ? `${duration(left)} left` : "Time left not known yet";
+  const main = rebalancing.paused ? "Paused" : left ? `${duration(left)} left` : "Estimating time left";
   return (
-    <Figure name="Moving" main={main}>
+    <Figure name="Rebalancing" main={main}>
       <p>
-        {bytes(rebalancing.bytes_left)} in {count(slots)} places of shards. Objects can be read meanwhile.
+        {bytes(rebalancing.bytes_left)} to move in {count(slots)} shard slots. Objects remain readable.
       </p>
     </Figure>
   );

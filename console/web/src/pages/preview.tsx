@@ -32,7 +32,7 @@ export function Preview(props: PreviewProps) {
   const [source] = useState(() => (kind === "text" ? "" : ownLink({ bucket, key, query: { versionId: version } })));
   const [isBroken, setBroken] = useState(false);
   if (about.bytes === 0) return <p class="quiet">The file is empty.</p>;
-  if (isBroken) return <p class="quiet">The browser cannot show this file.</p>;
+  if (isBroken) return <p class="quiet">The browser cannot display this file.</p>;
   const broken = () => setBroken(true);
   return (
     <section aria-label="Preview" class="preview">
@@ -52,13 +52,13 @@ function TextPreview({ bucket, objectKey: key, version, about }: PreviewProps) {
   const { value, error } = useLoad(load, ["preview", bucket, key, version, about.etag]);
   if (error) return <Failure error={error} />;
   if (!value) return <Waiting />;
-  if (value.text === undefined) return <p class="quiet">There is no preview for this kind of file.</p>;
+  if (value.text === undefined) return <p class="quiet">No preview is available for this file type.</p>;
   const isTable = /^text\/(csv|tab-separated)/.test(about.type) || /\.(csv|tsv)$/i.test(key);
   const isJson = !isCut && (/\bjson\b/.test(about.type) || /\.json$/i.test(key));
   return (
     <>
       {isTable ? <Table rows={rows(value.text, ROWS, isCut)} /> : <pre>{isJson ? pretty(value.text) : value.text}</pre>}
-      {isCut && <p class="quiet small">These are the first {bytes(TEXT_BYTES)}.</p>}
+      {isCut && <p class="quiet small">Showing the first {bytes(TEXT_BYTES)}.</p>}
     </>
   );
 }

@@ -9,7 +9,7 @@ import { Failure, Field, Heading, State, Waiting } from "../ui/parts.tsx";
 const EVERY_MS = 3000;
 
 const whoOf = (line: Line): string =>
-  line.principal?.replace(/^arn:aws:[a-z]+::\d+:/, "") ?? line.access_key ?? "nobody known";
+  line.principal?.replace(/^arn:aws:[a-z]+::\d+:/, "") ?? line.access_key ?? "anonymous";
 const whatOf = (line: Line): string => line.action ?? line.method ?? "";
 const idOf = (line: Line): string => `${line.request_id}/${line.entry ?? 0}`;
 const whereOf = (line: Line): string => line.resource?.replace(/^arn:aws:s3:::/, "") ?? line.path ?? "";
@@ -29,10 +29,10 @@ export function Requests() {
   return (
     <>
       <Heading>Recent requests</Heading>
-      <p class="quiet">What this gateway was asked last, newest first. The audit log on its host has everything.</p>
+      <p class="quiet">This gateway's latest requests, newest first. The audit log on its host has the full history.</p>
       <div class="tools">
         <Field
-          label="Find"
+          label="Filter"
           placeholder="user, bucket, key, address, request id"
           type="search"
           value={sought}
@@ -40,28 +40,28 @@ export function Requests() {
         />
         <label class="tick">
           <input type="checkbox" checked={isFailed} onChange={(event) => setFailed(event.currentTarget.checked)} />
-          Refused or failed
+          Errors only
         </label>
         <label class="tick">
           <input type="checkbox" checked={isHeld} onChange={(event) => setHeld(event.currentTarget.checked)} />
-          Hold still
+          Pause updates
         </label>
       </div>
       <Failure error={error} retry={reload} />
       {!value && !error && <Waiting />}
-      {value && !found.length && <p>No request matches.</p>}
+      {value && !found.length && <p>No matching requests.</p>}
       {found.length > 0 && (
         <div class="scrolls">
           <table>
             <thead>
               <tr>
                 <th scope="col">Time</th>
-                <th scope="col">Who</th>
-                <th scope="col">What</th>
-                <th scope="col">To what</th>
-                <th scope="col">Answer</th>
+                <th scope="col">Principal</th>
+                <th scope="col">Action</th>
+                <th scope="col">Resource</th>
+                <th scope="col">Status</th>
                 <th scope="col" class="number aside">
-                  Took
+                  Duration
                 </th>
               </tr>
             </thead>
@@ -106,7 +106,7 @@ export function Requests() {
 
 function Answer({ line }: { line: Line }) {
   const status = line.status ?? 0;
-  if (!status) return <State kind="warning">none: the client was gone</State>;
+  if (!status) return <State kind="warning">client disconnected</State>;
   const kind = status < 400 ? "ok" : status < 500 ? "warning" : "critical";
   return (
     <State kind={kind}>
@@ -117,13 +117,13 @@ function Answer({ line }: { line: Line }) {
 
 function Details({ line }: { line: Line }) {
   const facts: [string, string | null | undefined][] = [
-    ["When", when(new Date(line.time))],
+    ["Time", when(new Date(line.time))],
     ["Decision", line.decision && `${line.decision}: ${line.reason}`],
     ["Request", `${line.method} ${line.path}`],
     ["Request id", line.request_id],
     ["Access key", line.access_key],
-    ["From", line.source],
-    ["Client", line.user_agent],
+    ["Source", line.source],
+    ["User agent", line.user_agent],
     ["Received, sent", `${bytes(line.bytes_in ?? 0)}, ${bytes(line.bytes_out ?? 0)}`],
   ];
   return (

@@ -16,21 +16,21 @@ export function Settings({ of, me }: PageProps) {
   const [isDeleting, setDeleting] = useState(false);
   const remove = async () => {
     await removeBucket(bucket);
-    say(`The bucket ${bucket} is deleted.`);
+    say(`Deleted bucket ${bucket}.`);
     go("buckets");
   };
   return (
     <>
       <Path bucket={bucket} inside="" />
-      <Heading>Settings of {bucket}</Heading>
+      <Heading>Settings for {bucket}</Heading>
       <Access bucket={bucket} />
       {may(me, "tenfour:GetCluster") && <Explain bucket={bucket} me={me} />}
       <Versions bucket={bucket} />
       <Tags of={bucket} load={() => tags(bucket)} save={(all) => setTags(bucket, undefined, all)} most={50} />
       <section aria-labelledby="remove">
-        <h2 id="remove">Delete the bucket</h2>
+        <h2 id="remove">Delete bucket</h2>
         <p>
-          Only an empty bucket can be deleted: <a href={href("bucket", { bucket })}>look what is in it</a>.
+          Only an empty bucket can be deleted: <a href={href("bucket", { bucket })}>view its contents</a>.
         </p>
         <button type="button" class="danger" onClick={() => setDeleting(true)}>
           Delete {bucket}
@@ -38,13 +38,13 @@ export function Settings({ of, me }: PageProps) {
       </section>
       {isDeleting && (
         <Ask
-          title={`Delete the bucket ${bucket}?`}
+          title={`Delete bucket ${bucket}?`}
           verb="Delete"
           isDangerous
           act={remove}
           onClose={() => setDeleting(false)}
         >
-          <p>Its policy and settings go with it, and its name is free for others.</p>
+          <p>Its policy and settings are deleted too, and its name becomes available to others.</p>
         </Ask>
       )}
     </>
@@ -67,9 +67,9 @@ function samples(bucket: string): Record<string, unknown> {
   });
   const user = { AWS: "arn:aws:iam::000000000000:user/NAME" };
   return {
-    "A user may read": statement(user, false),
-    "A user may read and write": statement(user, true),
-    "Everybody may read, without keys": statement("*", false),
+    "Read-only for one user": statement(user, false),
+    "Read and write for one user": statement(user, true),
+    "Public read": statement("*", false),
   };
 }
 
@@ -93,12 +93,12 @@ function Access({ bucket }: { bucket: string }) {
   };
   const save = (event: Event) => {
     event.preventDefault();
-    void change(setPolicy(bucket, text), text.trim() ? "The policy is in force." : "The bucket has no policy now.");
+    void change(setPolicy(bucket, text), text.trim() ? "Policy saved." : "Policy removed.");
   };
   return (
     <section aria-labelledby="access">
-      <h2 id="access">Who may use it</h2>
-      <p>The bucket's owner may do everything here. A policy lets others in, or keeps them out.</p>
+      <h2 id="access">Permissions</h2>
+      <p>The bucket's owner has full access. A bucket policy grants or denies access to others.</p>
       <Failure error={known.error} />
       {known.isLoading && known.value === undefined && <Waiting />}
       {known.value !== undefined && (
@@ -108,10 +108,10 @@ function Access({ bucket }: { bucket: string }) {
             value={text}
             rows={text ? 16 : 4}
             onInput={setEdited}
-            hint="JSON, in the language of Amazon's IAM. Empty: no policy."
+            hint="An IAM policy in JSON. Leave it empty to remove the policy."
           />
           <p class="tools">
-            <span>Begin with:</span>
+            <span>Templates:</span>
             {Object.entries(samples(bucket)).map(([words, sample]) => (
               <button type="button" key={words} onClick={() => setEdited(JSON.stringify(sample, null, 2))}>
                 {words}
@@ -122,10 +122,10 @@ function Access({ bucket }: { bucket: string }) {
           {edited !== undefined && edited !== known.value && (
             <p class="tools">
               <button type="submit" class="main">
-                Save the policy
+                Save policy
               </button>
               <button type="button" onClick={() => setEdited(undefined)}>
-                Forget the changes
+                Discard changes
               </button>
             </p>
           )}
@@ -139,11 +139,11 @@ function Access({ bucket }: { bucket: string }) {
             onChange={(event) =>
               change(
                 setBlocked(bucket, event.currentTarget.checked),
-                event.currentTarget.checked ? "The public is kept out." : "A policy may let the public in now.",
+                event.currentTarget.checked ? "Public access blocked." : "Public access unblocked.",
               )
             }
           />
-          Keep the public out, whatever the policy says
+          Block public access, regardless of the policy
         </label>
       )}
     </section>
@@ -160,30 +160,32 @@ function Versions({ bucket }: { bucket: string }) {
   };
   return (
     <section aria-labelledby="versions">
-      <h2 id="versions">Versions</h2>
+      <h2 id="versions">Versioning</h2>
       <Failure error={known.error} />
       {known.value !== undefined && (
         <p class="tools">
-          <State kind={isOn ? "ok" : "plain"}>{isOn ? "kept" : known.value ? "no longer kept" : "not kept"}</State>
+          <State kind={isOn ? "ok" : "plain"}>{isOn ? "enabled" : known.value ? "suspended" : "disabled"}</State>
           <span>
-            {isOn ? "Files that are replaced or deleted can be brought back." : "What is replaced or deleted is gone."}
+            {isOn
+              ? "Overwritten and deleted files can be restored."
+              : "Overwritten and deleted files cannot be restored."}
           </span>
           <button type="button" onClick={() => setAsked(true)}>
-            {isOn ? "Stop keeping them" : "Keep versions"}
+            {isOn ? "Suspend versioning" : "Enable versioning"}
           </button>
         </p>
       )}
       {isAsked && (
         <Ask
-          title={isOn ? "Stop keeping versions?" : "Keep versions?"}
-          verb={isOn ? "Stop" : "Keep them"}
+          title={isOn ? "Suspend versioning?" : "Enable versioning?"}
+          verb={isOn ? "Suspend" : "Enable"}
           act={act}
           onClose={() => setAsked(false)}
         >
           <p>
             {isOn
-              ? "Versions that are there stay, and can still be brought back. What is replaced from now on is gone."
-              : "From now on, files that are replaced or deleted stay as older versions. They take room until they are deleted, or until a lifecycle rule removes them."}
+              ? "Existing versions are kept and can still be restored. Files written from now on are lost when they are overwritten or deleted."
+              : "Overwritten and deleted files will be kept as noncurrent versions. They use capacity until you or a lifecycle rule delete them."}
           </p>
         </Ask>
       )}

@@ -6,15 +6,15 @@ import { type Entry, KEYS_MAX, objects } from "../lib/s3.ts";
 import { ownKeys, session } from "../lib/session.ts";
 import { isPage, page, pageName, type Shared } from "../lib/share.ts";
 import type { Keys } from "../lib/sign.ts";
-import { counted, nameOf, until } from "../lib/words.ts";
+import { count, counted, nameOf, until } from "../lib/words.ts";
 import { Dialog } from "../ui/dialog.tsx";
 import { Copied, Failure } from "../ui/parts.tsx";
 import { Unlock } from "../ui/unlock.tsx";
 
 const TIMES = [
-  { seconds: 3600, words: "an hour" },
-  { seconds: 86_400, words: "a day" },
-  { seconds: 604_800, words: "a week" },
+  { seconds: 3600, words: "1 hour" },
+  { seconds: 86_400, words: "1 day" },
+  { seconds: 604_800, words: "1 week" },
 ];
 /** Longer pages are of no use to who reads them. */
 const FILES_MAX = 10_000;
@@ -51,7 +51,7 @@ export function Share({ bucket, folder, entries, onClose, version }: ShareProps)
   return (
     <Dialog title={`Share “${name}”`} onClose={onClose}>
       <fieldset class="choice">
-        <legend>For how long?</legend>
+        <legend>Expires in</legend>
         {TIMES.map((time) => (
           <label key={time.seconds}>
             <input
@@ -66,13 +66,13 @@ export function Share({ bucket, folder, entries, onClose, version }: ShareProps)
       </fieldset>
       {isShort && (
         <p class="notice">
-          Your temporary credentials end before that, and the link would end with them. Choose a shorter time.
+          Your temporary credentials expire sooner, and the link would expire with them. Choose a shorter duration.
         </p>
       )}
       {!keys && !isShort && (
         <Unlock
-          why="A link that outlasts your session is signed with your secret key, which this page has no more."
-          onDone={() => again((count) => count + 1)}
+          why="A link that outlasts your session must be signed with your secret key. Enter it again to continue."
+          onDone={() => again((renders) => renders + 1)}
         />
       )}
       {keys && isFile && <FileLink {...{ bucket, seconds, keys, version }} objectKey={first.key} />}
@@ -86,16 +86,14 @@ function Terms({ date, what }: { date: Date; what: string }) {
     <>
       {isHere.test(shop().host) && (
         <p class="notice">
-          This link works on this computer alone, because you have opened the console as {location.hostname}. For
-          others, open it by the address that they use.
+          This link works only on this computer, because you opened the console at {location.hostname}. To share with
+          others, open the console at an address that they can reach.
         </p>
       )}
       <p>
-        Whoever has this link can read {what} until <strong>{until(date)}</strong>, without keys.
+        Anyone with this link can read {what} until <strong>{until(date)}</strong>, without signing in.
       </p>
-      <p class="quiet small">
-        It cannot be taken back before, except by a new secret key for you, which ends all your links.
-      </p>
+      <p class="quiet small">To revoke it earlier, you must replace your secret key, which revokes all your links.</p>
     </>
   );
 }
@@ -140,7 +138,7 @@ async function found(bucket: string, entries: Entry[], told: (count: number) => 
       if (all.length > FILES_MAX) {
         throw new Refusal(
           "TooMany",
-          `These are more than ${counted(FILES_MAX, "file")}. Share a folder in it, or give a user the right to read it.`,
+          `Cannot share more than ${counted(FILES_MAX, "file")}. Share a subfolder, or grant a user read access.`,
           400,
         );
       }
@@ -148,7 +146,7 @@ async function found(bucket: string, entries: Entry[], told: (count: number) => 
       token = next;
     }
   }
-  if (!all.length) throw new Refusal("Empty", "There are no files in it.", 400);
+  if (!all.length) throw new Refusal("Empty", "There are no files to share.", 400);
   return all;
 }
 
@@ -208,22 +206,17 @@ function FolderLink({ bucket, folder, entries, seconds, keys }: FolderProps) {
         {made.url && <Copied label="Link" text={made.url} />}
         {made.saved && (
           <p>
-            You may not store anything here, so the page of links is yours to send:{" "}
+            You do not have write access here, so download the page of links and send it yourself:{" "}
             <a class="button main" href={made.saved} download={made.name}>
-              Save the page
+              Download page
             </a>
           </p>
         )}
-        <Terms
-          date={made.ends}
-          what={
-            made.files === 1 ? "the file that is there now" : `the ${counted(made.files, "file")} that are there now`
-          }
-        />
+        <Terms date={made.ends} what={made.files === 1 ? "the listed file" : `the ${count(made.files)} listed files`} />
         {made.url && (
           <p class="quiet small">
-            The link opens a page that lists them. It is stored beside them, as “{made.name}”: delete it when the time
-            is over.
+            The link opens a page that lists them. The page is stored in the same folder as “{made.name}”. Delete it
+            after the link expires.
           </p>
         )}
       </>
@@ -231,13 +224,11 @@ function FolderLink({ bucket, folder, entries, seconds, keys }: FolderProps) {
   }
   return (
     <>
-      <p>
-        You get a link to a page that lists the files, each to be opened or saved. Files that come later are not on it.
-      </p>
+      <p>This creates a page with a download link for each file. Files added later are not included.</p>
       <Failure error={error} />
       <div class="actions">
         <button type="button" class="main" onClick={make} disabled={seen !== undefined}>
-          {seen === undefined ? "Make the link" : `${counted(seen, "file")} found…`}
+          {seen === undefined ? "Create link" : `${counted(seen, "file")} found…`}
         </button>
       </div>
     </>

@@ -18,7 +18,7 @@ async function byProvider(told: URLSearchParams): Promise<void> {
   const error = told.get("error");
   if (error) throw new Error(error);
   const provider = entrance.value?.providers.find(({ name }) => name === told.get("provider"));
-  if (!provider) throw new Error("The gateway does not know this provider any more. Sign in again.");
+  if (!provider) throw new Error("This identity provider is no longer configured on the gateway. Sign in again.");
   await signInWithToken(told.get("id_token") ?? "", provider.role_arn);
 }
 
@@ -91,7 +91,7 @@ export function SignIn() {
             label="Session token"
             value={token}
             onInput={setToken}
-            hint="AWS_SESSION_TOKEN, if your keys came with one."
+            hint="AWS_SESSION_TOKEN, if your credentials include one."
           />
         </details>
         <Failure error={error} />
@@ -99,7 +99,7 @@ export function SignIn() {
           {isBusy ? "Please wait…" : "Sign in"}
         </button>
       </form>
-      {!known && !error && <Waiting what="Asking the gateway" />}
+      {!known && !error && <Waiting what="Connecting to the gateway" />}
       {known && known.providers.length > 0 && (
         <div class="providers">
           <p class="quiet">or</p>
@@ -110,7 +110,9 @@ export function SignIn() {
           ))}
         </div>
       )}
-      <p class="quiet small">The keys are those of any S3 client: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.</p>
+      <p class="quiet small">
+        Use the same credentials as in your S3 client: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+      </p>
     </main>
   );
 }

@@ -24,7 +24,7 @@ export function Tags({ of, load, save, most }: TagsProps) {
       await save(rows.filter(([name]) => name));
       setEdited(undefined);
       known.reload();
-      say("The tags are saved.");
+      say("Tags saved.");
     } catch (refused) {
       setError(refused);
     }
@@ -58,16 +58,16 @@ export function Tags({ of, load, save, most }: TagsProps) {
           </div>
         ))}
         <Failure error={error} />
-        {edited && <p class="quiet small">Tags have letters, digits, spaces and + - = . _ : / @</p>}
+        {edited && <p class="quiet small">Tags can contain letters, digits, spaces and + - = . _ : / @</p>}
         <p>
           {rows.length < most && (
             <button type="button" onClick={() => setEdited([...rows, ["", ""]])} disabled={!known.value}>
-              Add a tag
+              Add tag
             </button>
           )}{" "}
           {edited && (
             <button type="submit" class="main">
-              Save the tags
+              Save tags
             </button>
           )}
         </p>

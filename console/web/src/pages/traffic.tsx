@@ -44,30 +44,30 @@ export function TrafficPart() {
     <section aria-labelledby="traffic">
       <h2 id="traffic">Requests</h2>
       <p class="quiet">
-        {now === undefined ? "Measuring" : `${rate(now)} a second`} at {value.gateway}; the line shows the last two
+        {now === undefined ? "Measuring" : `${rate(now)} requests/s`} at {value.gateway}. The chart shows the last two
         minutes.{" "}
         {shown.moved &&
-          `${bytes(shown.moved.written)} a second are written to nodes, and ${bytes(shown.moved.read)} read from them.`}
+          `Writing ${bytes(shown.moved.written)}/s to nodes and reading ${bytes(shown.moved.read)}/s from them.`}
       </p>
-      <Line values={shown.history} label={`Requests a second; ${rate(now ?? 0)} now`} />
+      <Line values={shown.history} label={`Requests per second, currently ${rate(now ?? 0)}`} />
       <div class="scrolls">
         <table>
           <thead>
             <tr>
               <th scope="col">Operation</th>
               <th scope="col" class="number">
-                a second
+                Requests/s
               </th>
               <th scope="col" class="number">
-                failed
+                Errors/s
               </th>
               {isTimed && (
                 <>
                   <th scope="col" class="number">
-                    half within
+                    p50
                   </th>
                   <th scope="col" class="number">
-                    99 % within
+                    p99
                   </th>
                 </>
               )}

@@ -59,7 +59,7 @@ export function UploadList() {
           )}
         </span>
       </header>
-      {open.length > 0 && all.length > 1 && <progress max={total || 1} value={sent} aria-label="All files together" />}
+      {open.length > 0 && all.length > 1 && <progress max={total || 1} value={sent} aria-label="Total progress" />}
       {!isSmall && (
         <ul>
           {listed.slice(0, LISTED).map((upload) => (
@@ -76,10 +76,10 @@ function Row({ upload }: { upload: Upload }) {
   const { file, key, sent, state, error } = upload;
   const size = file.size;
   const words = {
-    waiting: "waits",
+    waiting: "queued",
     running: `${bytes(sent)} of ${bytes(size)}`,
     done: "uploaded",
-    failed: `stopped at ${bytes(sent)} of ${bytes(size)}`,
+    failed: `failed at ${bytes(sent)} of ${bytes(size)}`,
     cancelled: "cancelled",
   };
   return (
@@ -88,7 +88,7 @@ function Row({ upload }: { upload: Upload }) {
       <span class="small quiet">{words[state]}</span>
       {state === "failed" && (
         <button type="button" onClick={() => resume(upload)}>
-          Go on
+          Resume
         </button>
       )}
       {(isOpen(upload) || state === "failed") && (

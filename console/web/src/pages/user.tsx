@@ -33,7 +33,7 @@ export function UserPage({ of, me }: PageProps) {
   const [isDeleting, setDeleting] = useState(false);
   const remove = async () => {
     await deleteUser(name);
-    say(`The user ${name} is deleted.`);
+    say(`Deleted user ${name}.`);
     go("users");
   };
   return (
@@ -50,7 +50,7 @@ export function UserPage({ of, me }: PageProps) {
           <Rights name={name} />
           {me.user !== name && (
             <section aria-labelledby="remove">
-              <h2 id="remove">Delete the user</h2>
+              <h2 id="remove">Delete user</h2>
               <button type="button" class="danger" onClick={() => setDeleting(true)}>
                 Delete {name}
               </button>
@@ -60,7 +60,7 @@ export function UserPage({ of, me }: PageProps) {
       )}
       {isDeleting && (
         <Ask title={`Delete ${name}?`} verb="Delete" isDangerous act={remove} onClose={() => setDeleting(false)}>
-          <p>Its keys and sessions are refused from then on. What it has stored stays.</p>
+          <p>The user's access keys and sessions stop working. Objects that the user stored are kept.</p>
         </Ask>
       )}
     </>
@@ -87,7 +87,7 @@ function Keys({ name, keys, error, reload }: KeysProps) {
       <h2 id="keys">Access keys</h2>
       <Failure error={error ?? failure} />
       {!keys && !error && <Waiting />}
-      {keys && !keys.length && <p>No keys: the user can do nothing yet.</p>}
+      {keys && !keys.length && <p>No access keys. The user needs one to sign in or send requests.</p>}
       {keys && keys.length > 0 && (
         <ul class="rights">
           {keys.map((key) => (
@@ -116,12 +116,12 @@ function Keys({ name, keys, error, reload }: KeysProps) {
         New access key
       </button>
       {keys && keys.length >= 2 && (
-        <p class="quiet small">A user has two keys at most, so that one can be replaced while the other works.</p>
+        <p class="quiet small">A user can have at most two access keys, which allows for key rotation.</p>
       )}
       {made && (
-        <Dialog title={`A new key for ${name}`} onClose={() => setMade(undefined)}>
+        <Dialog title={`New access key for ${name}`} onClose={() => setMade(undefined)}>
           <p>
-            <strong>The secret key is shown now, and never again.</strong> Hand both to the user on a safe way.
+            <strong>The secret key is shown only once.</strong> Send both keys to the user over a secure channel.
           </p>
           <Copied label="Access key" text={made.id} />
           <Copied label="Secret key" text={made.secret} />
@@ -129,7 +129,7 @@ function Keys({ name, keys, error, reload }: KeysProps) {
       )}
       {asked && (
         <Ask
-          title={`Delete the key ${asked.id}?`}
+          title={`Delete access key ${asked.id}?`}
           verb="Delete"
           isDangerous
           act={async () => {
@@ -138,7 +138,7 @@ function Keys({ name, keys, error, reload }: KeysProps) {
           }}
           onClose={() => setAsked(undefined)}
         >
-          <p>Whatever uses it is refused at once. To try that first, disable it.</p>
+          <p>Clients that use this key lose access immediately. To test the effect first, disable the key.</p>
         </Ask>
       )}
     </section>
@@ -175,47 +175,43 @@ function Rights({ name }: { name: string }) {
   };
   return (
     <section aria-labelledby="rights">
-      <h2 id="rights">What it may do</h2>
+      <h2 id="rights">Permissions</h2>
       <Failure error={error ?? failure} />
       {!value && !error && <Waiting />}
       {value && (
         <>
           {value.given.length + value.own.length + value.member.length === 0 && (
-            <p>Nothing yet: choose a policy, or write one.</p>
+            <p>No permissions yet. Attach a policy, or create an inline policy.</p>
           )}
           <ul class="rights">
             {value.given.map(({ name: policy, arn }) => (
               <li key={arn}>
                 <span>{policy}</span>
-                <button
-                  type="button"
-                  aria-label={`Take away ${policy}`}
-                  onClick={() => attempt(() => detach(name, arn))}
-                >
-                  Take away
+                <button type="button" aria-label={`Remove ${policy}`} onClick={() => attempt(() => detach(name, arn))}>
+                  Remove
                 </button>
               </li>
             ))}
             {value.own.map((policy) => (
               <li key={policy}>
-                <span>{policy} (its own)</span>
+                <span>{policy} (inline)</span>
                 <span>
                   <button type="button" aria-label={`Edit ${policy}`} onClick={() => open(policy)}>
                     Edit
                   </button>{" "}
                   <button
                     type="button"
-                    aria-label={`Take away ${policy}`}
+                    aria-label={`Remove ${policy}`}
                     onClick={() => attempt(() => deleteInline(name, policy))}
                   >
-                    Take away
+                    Remove
                   </button>
                 </span>
               </li>
             ))}
             {value.member.map((group) => (
               <li key={group}>
-                <span>all that the group {group} may</span>
+                <span>Inherited from group {group}</span>
               </li>
             ))}
           </ul>
@@ -225,7 +221,7 @@ function Rights({ name }: { name: string }) {
                 <Choice
                   label="Policy"
                   value={chosen}
-                  choices={[["", "choose one"], ...free.map((one): [string, string] => [one.arn, one.name])]}
+                  choices={[["", "Select a policy"], ...free.map((one): [string, string] => [one.arn, one.name])]}
                   onChoose={setChosen}
                 />
                 <button
@@ -233,7 +229,7 @@ function Rights({ name }: { name: string }) {
                   disabled={!chosen}
                   onClick={() => attempt(() => attach(name, chosen).then(() => setChosen("")))}
                 >
-                  Give it
+                  Attach
                 </button>
               </>
             )}
@@ -241,14 +237,14 @@ function Rights({ name }: { name: string }) {
               type="button"
               onClick={() => setEdited({ policy: "", text: JSON.stringify(fresh, null, 2), isNew: true })}
             >
-              Write a policy
+              Create inline policy
             </button>
           </div>
         </>
       )}
       {edited && (
         <Ask
-          title={edited.isNew ? `A policy for ${name}` : `${edited.policy} of ${name}`}
+          title={edited.isNew ? `New inline policy for ${name}` : `Edit ${edited.policy} for ${name}`}
           verb="Save"
           isWide
           isMissing={!edited.policy}

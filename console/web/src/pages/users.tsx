@@ -10,7 +10,7 @@ import { Unlock } from "../ui/unlock.tsx";
 import type { PageProps } from "./props.ts";
 
 export const WHY_LOCKED =
-  "Users and keys are changed with your own key alone. This page was loaded anew and has it no more: it is kept nowhere.";
+  "Managing users and keys requires your secret key. The console does not store it, so enter it again after reloading the page.";
 
 export function Users({ me }: PageProps) {
   const pages = usePages(users, ["users"]);
@@ -37,13 +37,13 @@ export function Users({ me }: PageProps) {
         </button>
         {!me.root && (
           <a class="button" href={href("user", { name: me.user })}>
-            My own keys
+            My access keys
           </a>
         )}
       </div>
       <Failure error={pages.error} retry={pages.reload} />
       {!pages.value && !pages.error && <Waiting />}
-      {pages.value && !pages.items.length && <p>There are no users yet. Everything is done as root.</p>}
+      {pages.value && !pages.items.length && <p>There are no users besides root.</p>}
       {pages.items.length > 0 && (
         <div class="scrolls">
           <table>
@@ -51,7 +51,7 @@ export function Users({ me }: PageProps) {
               <tr>
                 <th scope="col">Name</th>
                 <th scope="col" class="aside">
-                  Made
+                  Created
                 </th>
               </tr>
             </thead>
@@ -70,12 +70,12 @@ export function Users({ me }: PageProps) {
       )}
       <Pager pages={pages} size={200} what="users" />
       {isMaking && (
-        <Ask title="New user" verb="Make it" act={act} onClose={() => setMaking(false)} isMissing={!name.trim()}>
+        <Ask title="New user" verb="Create" act={act} onClose={() => setMaking(false)} isMissing={!name.trim()}>
           <Field
             label="Name"
             value={name}
             onInput={setName}
-            hint="It may do nothing until you give it rights, and a key."
+            hint="A new user has no access until you attach a policy and create an access key."
             autofocus
             required
           />

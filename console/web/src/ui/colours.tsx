@@ -3,7 +3,7 @@ import { useEffect, useState } from "preact/hooks";
 import { Choice } from "./parts.tsx";
 
 const PLACE = "tenfour.colours";
-const CHOICES = { "": "as the system", light: "light", dark: "dark" };
+const CHOICES = { "": "System", light: "Light", dark: "Dark" };
 
 export function Colours() {
   const [choice, setChoice] = useState(localStorage.getItem(PLACE) ?? "");
@@ -11,5 +11,5 @@ export function Colours() {
     document.documentElement.style.colorScheme = choice || "light dark";
     localStorage.setItem(PLACE, choice);
   }, [choice]);
-  return <Choice label="Colours" value={choice} choices={Object.entries(CHOICES)} onChoose={setChoice} />;
+  return <Choice label="Theme" value={choice} choices={Object.entries(CHOICES)} onChoose={setChoice} />;
 }

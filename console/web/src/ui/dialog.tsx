@@ -50,8 +50,8 @@ interface AskProps {
 }
 
 const OVERRIDES: Record<string, string> = {
-  force: "Do it nevertheless",
-  accept_loss: "Do it nevertheless: I accept that these objects are lost",
+  force: "Proceed anyway",
+  accept_loss: "Proceed anyway: I accept the loss of these objects",
 };
 
 /** Asks before something is done. A refusal that the user may override is shown with a box to tick. */

@@ -192,7 +192,7 @@ export function Copied({ label, text, rows }: { label: string; text: string; row
     const isDone = await (navigator.clipboard?.writeText(text).then(() => true) ?? Promise.resolve(false)).catch(
       () => false,
     );
-    say(isDone || document.execCommand("copy") ? "Copied." : "It is selected: press Ctrl+C to copy it.");
+    say(isDone || document.execCommand("copy") ? "Copied." : "Press Ctrl+C to copy the selected text.");
   };
   const shared = { id, ref: place, readOnly: true, value: text };
   return (

@@ -17,7 +17,7 @@ export function Unlock({ why, onDone }: { why: ComponentChildren; onDone: () => 
     <form class="unlock" onSubmit={submit}>
       <p>{why}</p>
       <Field
-        label={`Secret key of ${session.value?.accessKey ?? ""}`}
+        label={`Secret key for ${session.value?.accessKey ?? ""}`}
         type="password"
         autocomplete="current-password"
         value={secret}

@@ -35,7 +35,7 @@ export async function start(program, options = []) {
   const ended = new Promise((resolve) => child.on("exit", resolve));
   await new Promise((resolve, reject) => {
     const fail = (why) => reject(new Error(`tenfour up ${why}:\n${said}`));
-    const timer = setTimeout(() => fail("was not ready in a minute"), READY_MS);
+    const timer = setTimeout(() => fail("was not ready within a minute"), READY_MS);
     const hear = (text) => {
       said += text;
       if (said.includes("tenfour is up")) resolve(clearTimeout(timer));
@@ -43,7 +43,7 @@ export async function start(program, options = []) {
     child.stdout.on("data", hear);
     child.stderr.on("data", hear);
     child.on("error", (error) => fail(error.message));
-    child.on("exit", (status) => fail(`ended with ${status}`));
+    child.on("exit", (status) => fail(`exited with status ${status}`));
   }).catch(async (error) => {
     child.stdin.end();
     await rm(folder, { recursive: true, force: true });
@@ -68,7 +68,7 @@ async function signalProcess(data, name, signal) {
     const words = line.split("\0");
     if (words.some((word) => word.startsWith(`${data}/${name}/`))) return kill(Number(id), signal);
   }
-  throw new Error(`no process of the cluster is called ${name}`);
+  throw new Error(`the cluster has no process named ${name}`);
 }
 
 export async function browse() {

@@ -69,14 +69,14 @@ export function objectSteps(page, cluster) {
     },
     "delete leaves out selected entries that are no longer shown": async () => {
       await open(`bucket?bucket=${BUCKET}`);
-      const showVersions = page.getByLabel("Older versions and deleted files");
+      const showVersions = page.getByLabel("Show versions");
       await showVersions.check();
       await page.getByLabel("Select blocked").nth(1).check();
       await showVersions.uncheck();
-      await page.getByRole("columnheader", { name: "Changed" }).waitFor();
+      await page.getByRole("columnheader", { name: "Last modified" }).waitFor();
       await page.getByLabel("Select kms").check();
       await page.getByLabel("Select s3").check();
-      await page.getByLabel("Find by the beginning of the name").fill("k");
+      await page.getByLabel("Filter by prefix").fill("k");
       await page.getByText("1 selected").waitFor();
       await button("Delete").click();
       await confirm("Delete");
