@@ -5,22 +5,28 @@ import { argv, exit } from "node:process";
 import { build } from "esbuild";
 
 const dist = new URL("../dist/", import.meta.url);
-const embedded = ["preact", "@noble/hashes"];
+const bundledPackages = ["preact", "@noble/hashes"];
 
-const bundled = { bundle: true, target: "es2022", jsx: "automatic", jsxImportSource: "preact", logLevel: "warning" };
+const commonOptions = {
+  bundle: true,
+  target: "es2022",
+  jsx: "automatic",
+  jsxImportSource: "preact",
+  logLevel: "warning",
+};
 
 /** The licences of what becomes part of the script, as their texts ask. */
 async function licences() {
-  const texts = embedded.map(async (name) => {
+  const texts = bundledPackages.map(async (name) => {
     const text = await readFile(new URL(`node_modules/${name}/LICENSE`, import.meta.url), "utf8");
     return `${name}: ${text.trim()}`;
   });
   return `/*! ${(await Promise.all(texts)).join("\n\n").replaceAll("*/", "* /")}\n*/`;
 }
 
-async function pages() {
-  const made = await build({
-    ...bundled,
+async function buildAssets() {
+  const result = await build({
+    ...commonOptions,
     entryPoints: { console: "src/main.tsx" },
     outdir: "out",
     write: false,
@@ -30,7 +36,7 @@ async function pages() {
     banner: { js: await licences() },
     absWorkingDir: new URL(".", import.meta.url).pathname,
   });
-  const files = new Map(made.outputFiles.map((file) => [file.path.replace(/^.*\//, ""), Buffer.from(file.contents)]));
+  const files = new Map(result.outputFiles.map((file) => [file.path.replace(/^.*\//, ""), Buffer.from(file.contents)]));
   for (const name of ["index.html", "icon.svg"])
     files.set(name, await readFile(new URL(`src/${name}`, import.meta.url)));
   const digest = createHash("sha256");
@@ -41,14 +47,14 @@ async function pages() {
 
 if (argv.includes("--tests")) {
   await build({
-    ...bundled,
+    ...commonOptions,
     entryPoints: ["tests/all.ts"],
     outfile: "build/tests.js",
     platform: "node",
     format: "esm",
   });
 } else {
-  const files = await pages();
+  const files = await buildAssets();
   for (const [name, bytes] of files) {
     const path = new URL(name, dist);
     if (!argv.includes("--check")) {

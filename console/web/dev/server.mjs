@@ -18,9 +18,9 @@ const POLICY =
   "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; media-src 'self' blob:; connect-src 'self'; " +
   "frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
-async function page(name, answer) {
+async function serveAsset(name, response) {
   const bytes = await readFile(new URL(`../../dist/${name}`, import.meta.url));
-  answer.writeHead(200, {
+  response.writeHead(200, {
     "content-type": `${TYPES[name.split(".").pop()]}; charset=utf-8`,
     "content-security-policy": POLICY,
     "x-content-type-options": "nosniff",
@@ -28,23 +28,23 @@ async function page(name, answer) {
     "cross-origin-opener-policy": "same-origin",
     "cache-control": "no-store",
   });
-  answer.end(bytes);
+  response.end(bytes);
 }
 
 /** With the host that the browser named: the signature covers it. */
-function passOn(asked, answer) {
-  const { method, headers, url } = asked;
-  const passed = request(new URL(gateway), { method, headers, path: url }, (told) => {
-    answer.writeHead(told.statusCode, told.headers);
-    told.pipe(answer);
+function proxy(incoming, response) {
+  const { method, headers, url } = incoming;
+  const upstream = request(new URL(gateway), { method, headers, path: url }, (upstreamResponse) => {
+    response.writeHead(upstreamResponse.statusCode, upstreamResponse.headers);
+    upstreamResponse.pipe(response);
   });
-  passed.on("error", () => answer.destroy());
-  answer.on("close", () => passed.destroy());
-  asked.pipe(passed);
+  upstream.on("error", () => response.destroy());
+  response.on("close", () => upstream.destroy());
+  incoming.pipe(upstream);
 }
 
-createServer((asked, answer) => {
-  const name = asked.url.match(/^\/-\/console\/([a-z]*\.(?:html|js|css|svg))?$/);
-  if (name) page(name[1] ?? "index.html", answer).catch(() => answer.destroy());
-  else passOn(asked, answer);
+createServer((incoming, response) => {
+  const name = incoming.url.match(/^\/-\/console\/([a-z]*\.(?:html|js|css|svg))?$/);
+  if (name) serveAsset(name[1] ?? "index.html", response).catch(() => response.destroy());
+  else proxy(incoming, response);
 }).listen(Number(port), "127.0.0.1", () => console.log(`http://127.0.0.1:${port}/-/console/`));

@@ -1,8 +1,8 @@
 // The unit tests: what needs no browser.
 import "./csv.ts";
 import "./encode.ts";
-import "./kinds.ts";
+import "./file-types.ts";
 import "./rates.ts";
 import "./share.ts";
 import "./sign.ts";
-import "./words.ts";
+import "./format.ts";

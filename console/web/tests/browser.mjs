@@ -10,41 +10,41 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { argv, exit } from "node:process";
 import axe from "axe-core";
-import { browse, KEYS, start } from "./browser/cluster.mjs";
+import { KEYS, launchBrowser, start } from "./browser/cluster.mjs";
 import { objectSteps } from "./browser/objects.mjs";
 
 const STEP_MS = 40_000;
-const [program, pictures] = argv.slice(2);
+const [program, screenshotDirectory] = argv.slice(2);
 if (!program) {
   console.error("usage: npm run browser -- PATH/TO/tenfour [DIRECTORY]");
   exit(2);
 }
 
 /** A key that is a script wherever it is taken for markup. */
-const NASTY = "<img src=x onerror=document.title='owned'>.txt";
+const HOSTILE_KEY = "<img src=x onerror=document.title='owned'>.txt";
 const BUCKET = "photos";
 const files = {
-  [NASTY]: "<script>document.title='owned'</script>",
+  [HOSTILE_KEY]: "<script>document.title='owned'</script>",
   "table.csv": 'name,size\n"a, b",1\n',
   "large.bin": randomBytes(40 << 20),
 };
 const sha = (bytes) => createHash("sha256").update(bytes).digest("hex");
 
 const cluster = await start(program);
-const folder = await mkdtemp(join(tmpdir(), "tenfour-files-"));
-for (const [name, bytes] of Object.entries(files)) await writeFile(join(folder, name), bytes);
-const browser = await browse();
+const directory = await mkdtemp(join(tmpdir(), "tenfour-files-"));
+for (const [name, bytes] of Object.entries(files)) await writeFile(join(directory, name), bytes);
+const browser = await launchBrowser();
 const context = await browser.newContext({ acceptDownloads: true, viewport: { width: 1100, height: 660 } });
 context.setDefaultTimeout(STEP_MS);
 const page = await context.newPage();
-const faults = [];
-page.on("pageerror", (error) => faults.push(`page error: ${error.message}`));
+const pageErrors = [];
+page.on("pageerror", (error) => pageErrors.push(`page error: ${error.message}`));
 page.on("console", (message) => {
-  if (/Content Security Policy/.test(message.text())) faults.push(message.text());
+  if (/Content Security Policy/.test(message.text())) pageErrors.push(message.text());
 });
 page.on("request", (request) => {
   const { protocol, host } = new URL(request.url());
-  if (/^http/.test(protocol) && host !== new URL(cluster.url).host) faults.push(`unexpected request to ${host}`);
+  if (/^http/.test(protocol) && host !== new URL(cluster.url).host) pageErrors.push(`unexpected request to ${host}`);
 });
 
 const button = (name, within = page) => within.getByRole("button", { name, exact: true });
@@ -54,18 +54,18 @@ const heading = (name) => page.getByRole("heading", { name, level: 1 });
 const dialog = () => page.getByRole("dialog");
 
 /** The browser's driver puts a style into the page for it, which the page's policy refuses. */
-async function picture(name) {
-  if (!pictures) return;
-  const known = faults.length;
+async function screenshot(name) {
+  if (!screenshotDirectory) return;
+  const count = pageErrors.length;
   await page.getByRole("status").locator("p").waitFor({ state: "detached" });
-  await page.screenshot({ path: join(pictures, `${name}.png`) });
-  faults.length = known;
+  await page.screenshot({ path: join(screenshotDirectory, `${name}.png`) });
+  pageErrors.length = count;
 }
 
-async function signIn(at, access, secret) {
-  await field("Access key", at).fill(access);
-  await field("Secret key", at).fill(secret);
-  await button("Sign in", at).click();
+async function signIn(target, access, secret) {
+  await field("Access key", target).fill(access);
+  await field("Secret key", target).fill(secret);
+  await button("Sign in", target).click();
 }
 
 const steps = {
@@ -97,10 +97,10 @@ const steps = {
     await button("Create", dialog()).click();
     await heading(BUCKET).waitFor();
     await cluster.signal("node-07", "SIGSTOP");
-    await page.getByLabel("Upload files").setInputFiles(Object.keys(files).map((name) => join(folder, name)));
+    await page.getByLabel("Upload files").setInputFiles(Object.keys(files).map((name) => join(directory, name)));
     await page.locator("strong", { hasText: "3 files uploaded" }).waitFor();
     await link("large.bin").waitFor();
-    deepEqual(await page.locator("tbody th").allInnerTexts(), [NASTY, "large.bin", "table.csv"]);
+    deepEqual(await page.locator("tbody th").allInnerTexts(), [HOSTILE_KEY, "large.bin", "table.csv"]);
   },
   "resumes a failed upload after a page reload": async () => {
     const parts = [];
@@ -108,22 +108,22 @@ const steps = {
       const part = new URL(request.url()).searchParams.get("partNumber");
       if (part) parts.push(part);
     });
-    const isSecond = (url) => url.searchParams.get("partNumber") === "2";
-    await page.route(isSecond, (route) => route.fulfill({ status: 400, body: "" }));
-    const again = join(folder, "again.bin");
-    await writeFile(again, files["large.bin"]);
-    await page.getByLabel("Upload files").setInputFiles(again);
+    const isSecondPart = (url) => url.searchParams.get("partNumber") === "2";
+    await page.route(isSecondPart, (route) => route.fulfill({ status: 400, body: "" }));
+    const copy = join(directory, "again.bin");
+    await writeFile(copy, files["large.bin"]);
+    await page.getByLabel("Upload files").setInputFiles(copy);
     await page.locator("strong", { hasText: "1 file failed" }).waitFor();
-    await page.unroute(isSecond);
+    await page.unroute(isSecondPart);
     await page.reload();
     parts.length = 0;
-    await page.getByLabel("Upload files").setInputFiles(again);
+    await page.getByLabel("Upload files").setInputFiles(copy);
     await link("again.bin").waitFor();
     deepEqual(parts, ["2"]);
     await button("Close").click();
   },
   "does not interpret keys or contents as markup": async () => {
-    await link(NASTY).click();
+    await link(HOSTILE_KEY).click();
     await page.locator("pre", { hasText: "<script>" }).waitFor();
     match(await page.title(), /^<img src=x/);
     await page.goBack();
@@ -139,11 +139,11 @@ const steps = {
   },
   "deletes files after confirmation": async () => {
     await link(BUCKET).click();
-    await page.getByLabel(`Select ${NASTY}`).check();
+    await page.getByLabel(`Select ${HOSTILE_KEY}`).check();
     await button("Delete").click();
     await dialog().getByText("This cannot be undone").waitFor();
     await button("Delete", dialog()).click();
-    await link(NASTY).waitFor({ state: "detached" });
+    await link(HOSTILE_KEY).waitFor({ state: "detached" });
     equal(await link("table.csv").count(), 1);
   },
   "shares a folder with an anonymous user for a day": async () => {
@@ -155,20 +155,20 @@ const steps = {
     await button("Create link", dialog()).click();
     const url = await field("Link", dialog()).inputValue();
     match(url, /X-Amz-Expires=86400/);
-    await picture("console-share");
-    const stranger = await (await browser.newContext()).newPage();
-    await stranger.goto(url);
-    await stranger.getByRole("link", { name: "table.csv" }).waitFor();
-    const target = await stranger.getByRole("link", { name: "table.csv" }).getAttribute("href");
+    await screenshot("console-share");
+    const anonymous = await (await browser.newContext()).newPage();
+    await anonymous.goto(url);
+    await anonymous.getByRole("link", { name: "table.csv" }).waitFor();
+    const target = await anonymous.getByRole("link", { name: "table.csv" }).getAttribute("href");
     match(await (await fetch(target)).text(), /"a, b",1/);
-    await stranger.context().close();
+    await anonymous.context().close();
     await button("Close", dialog()).click();
   },
   "the overview names the node that is down and links to troubleshooting": async () => {
     await link("Overview").click();
     await heading(/\b(n|node )7\b/i).waitFor();
     await page.getByText(/^[1-3] more nodes? or/).waitFor();
-    await picture("console-overview");
+    await screenshot("console-overview");
     await link("Troubleshoot").click();
     await heading("Node 7").waitFor();
     await page.getByText("systemctl start tenfour@node").first().waitFor();
@@ -208,10 +208,10 @@ const steps = {
   },
   ...objectSteps(page, cluster),
   "makes no third-party requests and runs no user-supplied script": async () => {
-    deepEqual(faults, []);
+    deepEqual(pageErrors, []);
   },
   "the pages pass the accessibility checks": async () => {
-    for (const place of [
+    for (const route of [
       "overview",
       "hosts",
       "host?id=3",
@@ -220,13 +220,13 @@ const steps = {
       `settings?bucket=${BUCKET}`,
       "requests",
     ]) {
-      await page.evaluate((hash) => location.assign(`#/${hash}`), place);
+      await page.evaluate((hash) => location.assign(`#/${hash}`), route);
       await page.locator("h1").waitFor();
       await page.evaluate(axe.source);
       const { violations } = await page.evaluate(() => globalThis.axe.run({ resultTypes: ["violations"] }));
       deepEqual(
-        [place, ...violations.map(({ id, nodes }) => `${id}: ${nodes.map(({ html }) => html).join(" ")}`)],
-        [place],
+        [route, ...violations.map(({ id, nodes }) => `${id}: ${nodes.map(({ html }) => html).join(" ")}`)],
+        [route],
       );
     }
   },
@@ -234,16 +234,16 @@ const steps = {
 
 let status = 0;
 for (const [name, step] of Object.entries(steps)) {
-  const began = Date.now();
+  const startMs = Date.now();
   try {
     await step();
-    console.log(`ok    ${((Date.now() - began) / 1000).toFixed(1)} s  ${name}`);
+    console.log(`ok    ${((Date.now() - startMs) / 1000).toFixed(1)} s  ${name}`);
   } catch (error) {
-    const told = faults.join("\n");
-    const pages = browser.contexts().flatMap((one) => one.pages());
-    for (const [number, one] of pages.entries())
-      await one.screenshot({ path: `build/failed-${number + 1}.png` }).catch(() => undefined);
-    console.error(`FAILED  ${name}: ${error.message}\n${told}\nScreenshots: console/web/build/failed-*.png`);
+    const details = pageErrors.join("\n");
+    const pages = browser.contexts().flatMap((item) => item.pages());
+    for (const [number, item] of pages.entries())
+      await item.screenshot({ path: `build/failed-${number + 1}.png` }).catch(() => undefined);
+    console.error(`FAILED  ${name}: ${error.message}\n${details}\nScreenshots: console/web/build/failed-*.png`);
     status = 1;
     break;
   }
@@ -252,5 +252,5 @@ await browser.close();
 // A process that hangs does not end when it is asked to.
 await cluster.signal("node-07", "SIGCONT");
 await cluster.stop();
-await rm(folder, { recursive: true });
+await rm(directory, { recursive: true });
 exit(status);

@@ -1,8 +1,8 @@
 import { deepEqual, equal } from "node:assert/strict";
 import { test } from "node:test";
-import { rates } from "../src/lib/rates.ts";
+import { requestRates } from "../src/lib/rates.ts";
 
-const counted = (uptime: number, gets: number, errors: number, gateway = "g") => ({
+const sample = (uptime: number, gets: number, errors: number, gateway = "g") => ({
   gateway,
   uptime_seconds: uptime,
   counters: {},
@@ -13,11 +13,11 @@ const counted = (uptime: number, gets: number, errors: number, gateway = "g") =>
 });
 
 test("computes rates from two samples of one gateway", () => {
-  const [row] = rates(counted(10, 100, 0), counted(12, 140, 2));
+  const [row] = requestRates(sample(10, 100, 0), sample(12, 140, 2));
   deepEqual([row?.perSecond, row?.errorsPerSecond, row?.p50, row?.total], [21, 1, 0.5, 142]);
 });
 
 test("ignores the previous sample after a restart or from another gateway", () => {
-  equal(rates(counted(100, 1000, 0), counted(10, 20, 0))[0]?.perSecond, 2);
-  equal(rates(counted(5, 10, 0, "other"), counted(10, 20, 0))[0]?.perSecond, 2);
+  equal(requestRates(sample(100, 1000, 0), sample(10, 20, 0))[0]?.perSecond, 2);
+  equal(requestRates(sample(5, 10, 0, "other"), sample(10, 20, 0))[0]?.perSecond, 2);
 });

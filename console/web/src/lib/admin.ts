@@ -1,5 +1,5 @@
 // The cluster, as `/-/admin/v1/` tells of it.
-import { admin } from "./call.ts";
+import { admin } from "./request.ts";
 
 export interface Whoami {
   user: string;
@@ -65,7 +65,7 @@ export interface Cluster {
   nodes: Node[];
 }
 
-export interface Requests {
+export interface RequestStats {
   operation: string;
   /** Such as `2xx`. */
   status: string;
@@ -76,12 +76,12 @@ export interface Requests {
 export interface Traffic {
   gateway: string;
   uptime_seconds: number;
-  requests: Requests[] | null;
+  requests: RequestStats[] | null;
   counters: Record<string, number>;
 }
 
 /** A line of the audit log. */
-export interface Line {
+export interface AuditEntry {
   time: string;
   request_id: string;
   entry?: number;
@@ -111,7 +111,7 @@ export interface Usage {
   quota_bytes: number | null;
 }
 
-export interface Explained {
+export interface AccessDecision {
   allowed: boolean;
   reason: string;
   principal: string;
@@ -119,22 +119,26 @@ export interface Explained {
   resource: string;
 }
 
-export const whoami = () => admin<Whoami>("whoami");
-export const cluster = (signal?: AbortSignal) => admin<Cluster>("cluster", undefined, signal);
-export const traffic = (signal?: AbortSignal) => admin<Traffic>("traffic", undefined, signal);
-export const explain = (user: string, action: string, resource: string) =>
-  admin<Explained>("explain", { user, action, resource });
+export const getWhoami = () => admin<Whoami>("whoami");
+export const getCluster = (signal?: AbortSignal) => admin<Cluster>("cluster", undefined, signal);
+export const getTraffic = (signal?: AbortSignal) => admin<Traffic>("traffic", undefined, signal);
+export const explainAccess = (user: string, action: string, resource: string) =>
+  admin<AccessDecision>("explain", { user, action, resource });
 
-export const audit = async (signal?: AbortSignal): Promise<Line[]> =>
-  (await admin<{ requests: Line[] }>("audit?limit=200", undefined, signal)).requests;
+export const getAuditLog = async (signal?: AbortSignal): Promise<AuditEntry[]> =>
+  (await admin<{ requests: AuditEntry[] }>("audit?limit=200", undefined, signal)).requests;
 
 /** What buckets hold, from the one after a name on. */
-export const usage = async (after: string, limit: number): Promise<Usage[]> =>
+export const getUsage = async (after: string, limit: number): Promise<Usage[]> =>
   (await admin<{ buckets: Usage[] }>(`usage?${new URLSearchParams({ after, limit: String(limit) })}`)).buckets;
 
-export type Deed = "drain" | "add" | "return" | "remove" | "replace";
+export type NodeAction = "drain" | "add" | "return" | "remove" | "replace";
 
 /** Has something done with a node, and gives the sentence that says what follows. */
-export async function change(node: number, deed: Deed, options: Record<string, unknown> = {}): Promise<string> {
-  return (await admin<{ told: string }>(`nodes/${node}/${deed}`, options)).told;
+export async function updateNode(
+  node: number,
+  action: NodeAction,
+  options: Record<string, unknown> = {},
+): Promise<string> {
+  return (await admin<{ told: string }>(`nodes/${node}/${action}`, options)).told;
 }

@@ -1,7 +1,7 @@
 // CRC-32 of what is uploaded, which the gateway compares. Eight bytes at a time, so that the disk or the network is what takes the time.
 import { base64 } from "./encode.ts";
 
-const CHUNK = 4 << 20;
+const CHUNK_BYTES = 4 << 20;
 
 const tables: Uint32Array[] = Array.from({ length: 8 }, () => new Uint32Array(256));
 const at = (table: number, index: number): number => tables[table]?.[index] ?? 0;
@@ -13,9 +13,9 @@ for (let index = 0; index < 256; index++) {
 }
 for (let table = 1; table < 8; table++) {
   for (let index = 0; index < 256; index++) {
-    const before = at(table - 1, index);
+    const previous = at(table - 1, index);
     const row = tables[table];
-    if (row) row[index] = (before >>> 8) ^ at(0, before & 0xff);
+    if (row) row[index] = (previous >>> 8) ^ at(0, previous & 0xff);
   }
 }
 const [t0, t1, t2, t3, t4, t5, t6, t7] = tables as [
@@ -30,12 +30,12 @@ const [t0, t1, t2, t3, t4, t5, t6, t7] = tables as [
 ];
 
 /** Goes on from the value of what came before; 0 to begin with. */
-export function crc32(bytes: Uint8Array, before = 0): number {
-  let crc = ~before;
+export function crc32(bytes: Uint8Array, previous = 0): number {
+  let crc = ~previous;
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength);
-  const whole = bytes.length & ~7;
+  const alignedLength = bytes.length & ~7;
   let index = 0;
-  for (; index < whole; index += 8) {
+  for (; index < alignedLength; index += 8) {
     const low = crc ^ view.getInt32(index, true);
     const high = view.getInt32(index + 4, true);
     crc =
@@ -55,8 +55,8 @@ export function crc32(bytes: Uint8Array, before = 0): number {
 /** Of a part of a file, as `x-amz-checksum-crc32` has it. It is read piece by piece: a part may be larger than memory. */
 export async function checksum(part: Blob): Promise<string> {
   let crc = 0;
-  for (let start = 0; start < part.size; start += CHUNK) {
-    crc = crc32(new Uint8Array(await part.slice(start, start + CHUNK).arrayBuffer()), crc);
+  for (let start = 0; start < part.size; start += CHUNK_BYTES) {
+    crc = crc32(new Uint8Array(await part.slice(start, start + CHUNK_BYTES).arrayBuffer()), crc);
   }
   return base64(new Uint8Array([crc >>> 24, crc >>> 16, crc >>> 8, crc]));
 }

@@ -1,41 +1,41 @@
 // Rows of a CSV file, as far as a preview shows them.
 
 /** The delimiter that its first line has most of. */
-function delimiterOf(text: string): string {
+function detectDelimiter(text: string): string {
   const line = text.slice(0, text.indexOf("\n") + 1 || text.length);
   const candidates = [",", ";", "\t", "|"];
-  const counts = candidates.map((one) => line.split(one).length);
+  const counts = candidates.map((candidate) => line.split(candidate).length);
   return candidates[counts.indexOf(Math.max(...counts))] ?? ",";
 }
 
 /** Quoted fields may have delimiters, quotes and line ends in them. A last row that the preview cuts off is left out. */
-export function rows(text: string, most: number, isCut = false): string[][] {
-  const delimiter = delimiterOf(text);
-  const all: string[][] = [];
+export function parseCsv(text: string, limit: number, isTruncated = false): string[][] {
+  const delimiter = detectDelimiter(text);
+  const rows: string[][] = [];
   let row: string[] = [];
   let field = "";
   let isQuoted = false;
-  for (let at = 0; at < text.length && all.length < most; at++) {
-    const next = text[at];
+  for (let index = 0; index < text.length && rows.length < limit; index++) {
+    const char = text[index];
     if (isQuoted) {
-      if (next !== '"') field += next;
-      else if (text[at + 1] === '"') {
+      if (char !== '"') field += char;
+      else if (text[index + 1] === '"') {
         field += '"';
-        at++;
+        index++;
       } else isQuoted = false;
-    } else if (next === '"' && field === "") {
+    } else if (char === '"' && field === "") {
       isQuoted = true;
-    } else if (next === delimiter) {
+    } else if (char === delimiter) {
       row.push(field);
       field = "";
-    } else if (next === "\n") {
-      all.push([...row, field.replace(/\r$/, "")]);
+    } else if (char === "\n") {
+      rows.push([...row, field.replace(/\r$/, "")]);
       row = [];
       field = "";
     } else {
-      field += next;
+      field += char;
     }
   }
-  if (!isCut && all.length < most && (field || row.length)) all.push([...row, field]);
-  return all;
+  if (!isTruncated && rows.length < limit && (field || row.length)) rows.push([...row, field]);
+  return rows;
 }

@@ -1,10 +1,10 @@
 // Makes an older version the current one, by copying it.
 
-import { s3 } from "./call.ts";
-import { encode, pathOf } from "./encode.ts";
-import { Refusal, refusalOf } from "./refusal.ts";
-import { xml } from "./s3.ts";
-import { parsed } from "./xml.ts";
+import { s3Path, uriEncode } from "./encode.ts";
+import { ApiError, parseError } from "./errors.ts";
+import { s3 } from "./request.ts";
+import { s3Xml } from "./s3.ts";
+import { parseXml } from "./xml.ts";
 
 /** CopyObject keeps metadata and tags, but takes these from the request. */
 const NOT_COPIED = [
@@ -15,11 +15,11 @@ const NOT_COPIED = [
 ];
 
 /** Whether the request was rejected and had no effect. */
-const isRejection = (error: unknown): boolean => error instanceof Refusal && !error.isPassing;
+const isRejection = (error: unknown): boolean => error instanceof ApiError && !error.isRetryable;
 
 /** The version's ACL as request headers; none if it is private. */
 async function grantsOf(bucket: string, key: string, versionId: string): Promise<Record<string, string>> {
-  const acl = await xml({ bucket, key, query: { acl: "", versionId } });
+  const acl = await s3Xml({ bucket, key, query: { acl: "", versionId } });
   const grants = acl.child("AccessControlList").children("Grant");
   const owner = acl.child("Owner").text("ID");
   const headers: Record<string, string> = {};
@@ -36,18 +36,18 @@ async function grantsOf(bucket: string, key: string, versionId: string): Promise
 /** If the ACL cannot be read or set, the new version is private. If its encryption cannot be kept, the restore fails. */
 export async function restore(bucket: string, key: string, versionId: string): Promise<{ hasAcl: boolean }> {
   const source = await s3({ method: "HEAD", bucket, key, query: { versionId } }).catch((error: unknown) => {
-    if (!(error instanceof Refusal && error.status === 400)) throw error;
+    if (!(error instanceof ApiError && error.status === 400)) throw error;
     const message = "This version cannot be read here. If it uses SSE-C, restore it with a client that has its key.";
-    throw new Refusal(error.code, message, error.status);
+    throw new ApiError(error.code, message, error.status);
   });
   const headers = {
     ...Object.fromEntries([...source.headers].filter(([name]) => NOT_COPIED.includes(name))),
-    "x-amz-copy-source": `${pathOf(bucket, key)}?versionId=${encode(versionId)}`,
+    "x-amz-copy-source": `${s3Path(bucket, key)}?versionId=${uriEncode(versionId)}`,
   };
   const copy = async (grants: Record<string, string>) => {
     const text = await (await s3({ method: "PUT", bucket, key, headers: { ...headers, ...grants } })).text();
     // A slow copy gets its status before it is done.
-    if (parsed(text).name === "Error") throw refusalOf(500, text);
+    if (parseXml(text).name === "Error") throw parseError(500, text);
   };
   try {
     await copy(await grantsOf(bucket, key, versionId));

@@ -4,29 +4,29 @@ import { Store } from "./store.ts";
 export interface Route {
   page: string;
   /** The bucket, the key and the like. Text of users, never markup. */
-  of: Record<string, string>;
+  params: Record<string, string>;
 }
 
-export function read(hash: string): Route {
+export function parseRoute(hash: string): Route {
   const [page = "", query = ""] = hash.replace(/^#\/?/, "").split(/\?(.*)/s);
-  return { page: page || "overview", of: Object.fromEntries(new URLSearchParams(query)) };
+  return { page: page || "overview", params: Object.fromEntries(new URLSearchParams(query)) };
 }
 
-export function href(page: string, of: Record<string, string | undefined> = {}): string {
-  const given = Object.entries(of).filter((pair): pair is [string, string] => Boolean(pair[1]));
-  return `#/${page}${given.length ? `?${new URLSearchParams(given)}` : ""}`;
+export function href(page: string, params: Record<string, string | undefined> = {}): string {
+  const entries = Object.entries(params).filter((pair): pair is [string, string] => Boolean(pair[1]));
+  return `#/${page}${entries.length ? `?${new URLSearchParams(entries)}` : ""}`;
 }
 
-export const route = new Store<Route>({ page: "overview", of: {} });
+export const route = new Store<Route>({ page: "overview", params: {} });
 
-export function go(page: string, of: Record<string, string | undefined> = {}): void {
-  location.hash = href(page, of);
+export function navigate(page: string, params: Record<string, string | undefined> = {}): void {
+  location.hash = href(page, params);
 }
 
-export function follow(): void {
-  const moved = () => {
-    route.value = read(location.hash);
+export function startRouter(): void {
+  const update = () => {
+    route.value = parseRoute(location.hash);
   };
-  window.addEventListener("hashchange", moved);
-  moved();
+  window.addEventListener("hashchange", update);
+  update();
 }

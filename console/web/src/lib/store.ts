@@ -4,19 +4,19 @@ import { useEffect, useState } from "preact/hooks";
 export class Store<T> {
   private readonly watchers = new Set<() => void>();
 
-  constructor(private now: T) {}
+  constructor(private current: T) {}
 
   get value(): T {
-    return this.now;
+    return this.current;
   }
 
   set value(next: T) {
-    this.now = next;
-    this.changed();
+    this.current = next;
+    this.notify();
   }
 
   /** Tells of a change inside the value. */
-  changed(): void {
+  notify(): void {
     for (const watcher of [...this.watchers]) watcher();
   }
 
@@ -28,10 +28,10 @@ export class Store<T> {
 
 /** The value, and the component again whenever it changes. */
 export function useStore<T>(store: Store<T>): T {
-  const [, again] = useState(0);
+  const [, rerender] = useState(0);
   useEffect(() => {
-    again((count) => count + 1);
-    return store.watch(() => again((count) => count + 1));
+    rerender((count) => count + 1);
+    return store.watch(() => rerender((count) => count + 1));
   }, [store]);
   return store.value;
 }

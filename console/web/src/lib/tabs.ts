@@ -1,26 +1,26 @@
 // One sign-in serves all tabs of a browser: a new one asks the others, and who signs out of one is signed out of all.
-import { adopt, leave, type Session, session } from "./session.ts";
+import { clearSession, type Session, session, setSession } from "./session.ts";
 
 type Message = { asks: true } | { session: Session } | { left: true };
 
-const ANSWERED_MS = 150;
+const REPLY_TIMEOUT_MS = 150;
 const channel = new BroadcastChannel("tenfour");
 
 channel.onmessage = ({ data }: MessageEvent<Message>) => {
-  const mine = session.value;
-  if ("asks" in data && mine) channel.postMessage({ session: mine } satisfies Message);
-  if ("session" in data && !mine) adopt(data.session);
-  if ("left" in data && mine) leave("You signed out in another tab.");
+  const current = session.value;
+  if ("asks" in data && current) channel.postMessage({ session: current } satisfies Message);
+  if ("session" in data && !current) setSession(data.session);
+  if ("left" in data && current) clearSession("You signed out in another tab.");
 };
 
 /** Waits a moment for a session of another tab, if this one has none. */
-export async function ask(): Promise<void> {
+export async function requestSession(): Promise<void> {
   if (session.value) return;
   channel.postMessage({ asks: true } satisfies Message);
-  await new Promise((resolve) => setTimeout(resolve, ANSWERED_MS));
+  await new Promise((resolve) => setTimeout(resolve, REPLY_TIMEOUT_MS));
 }
 
 export function signOut(): void {
-  leave();
+  clearSession();
   channel.postMessage({ left: true } satisfies Message);
 }

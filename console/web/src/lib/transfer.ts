@@ -1,30 +1,31 @@
 // Sends one file: at once, or in parts that are sent again alone when they fail. No more of it is in memory than a few pieces.
-import { type Call, prepareS3, s3 } from "./call.ts";
+
 import { checksum } from "./crc32.ts";
-import { Refusal, refusalOf } from "./refusal.ts";
-import { xml } from "./s3.ts";
-import { ended } from "./session.ts";
-import { parsed } from "./xml.ts";
+import { ApiError, parseError } from "./errors.ts";
+import { type ApiRequest, s3, signS3Request } from "./request.ts";
+import { s3Xml } from "./s3.ts";
+import { rethrowAndCheckSession } from "./session.ts";
+import { parseXml } from "./xml.ts";
 
 const MIB = 1 << 20;
 /** Files up to this size are sent at once, and larger ones in parts of it, or of more where there would be too many. */
-const PART = 16 * MIB;
+const PART_BYTES = 16 * MIB;
 const PARTS_MAX = 10_000;
-const ATTEMPTS = 5;
+const MAX_ATTEMPTS = 5;
 /** All files together. A browser has six connections to a gateway, and the page needs some itself. */
-const SENT_AT_ONCE = 4;
+const MAX_CONCURRENT_REQUESTS = 4;
 
-export interface Sent {
+export interface UploadedPart {
   number: number;
   etag: string;
   crc: string;
 }
 
 /** What is known of an upload in parts, so that it can go on: also tomorrow, when the same file is chosen again. */
-export interface Progress {
+export interface MultipartState {
   id: string;
   partBytes: number;
-  done: Map<number, Sent>;
+  done: Map<number, UploadedPart>;
 }
 
 export interface Job {
@@ -33,41 +34,46 @@ export interface Job {
   file: File;
   signal: AbortSignal;
   /** What had been sent before it failed. */
-  progress?: Progress | undefined;
+  progress?: MultipartState | undefined;
   /** Told of the bytes that are there, with those on their way. */
-  told: (bytes: number) => void;
+  onProgress: (bytes: number) => void;
 }
 
-let free = SENT_AT_ONCE;
+let freeSlots = MAX_CONCURRENT_REQUESTS;
 const queue: (() => void)[] = [];
 
-async function inTurn<T>(work: () => Promise<T>): Promise<T> {
-  if (free > 0) free--;
+async function withSlot<T>(work: () => Promise<T>): Promise<T> {
+  if (freeSlots > 0) freeSlots--;
   else await new Promise<void>((resolve) => queue.push(resolve));
   try {
     return await work();
   } finally {
     const next = queue.shift();
     if (next) next();
-    else free++;
+    else freeSlots++;
   }
 }
 
 /** Sends a body and tells how much of it is gone, which `fetch` cannot. */
-async function sendOnce(call: Call, body: Blob, signal: AbortSignal, told: (sent: number) => void): Promise<Headers> {
-  const { method, url, headers } = await prepareS3({ ...call, body });
+async function sendOnce(
+  call: ApiRequest,
+  body: Blob,
+  signal: AbortSignal,
+  onProgress: (sent: number) => void,
+): Promise<Headers> {
+  const { method, url, headers } = await signS3Request({ ...call, body });
   return new Promise((resolve, reject) => {
     const request = new XMLHttpRequest();
     const stop = () => request.abort();
     signal.addEventListener("abort", stop, { once: true });
     request.open(method, url);
     for (const [name, value] of Object.entries(headers)) request.setRequestHeader(name, value);
-    request.upload.onprogress = (event) => told(event.loaded);
+    request.upload.onprogress = (event) => onProgress(event.loaded);
     request.onloadend = () => signal.removeEventListener("abort", stop);
     request.onabort = () => reject(new DOMException("cancelled", "AbortError"));
-    request.onerror = () => reject(new Refusal("NoAnswer", "The connection to the gateway was lost.", 0));
+    request.onerror = () => reject(new ApiError("NoAnswer", "The connection to the gateway was lost.", 0));
     request.onload = () => {
-      if (request.status !== 200) return reject(refusalOf(request.status, request.responseText));
+      if (request.status !== 200) return reject(parseError(request.status, request.responseText));
       const lines = request.getAllResponseHeaders().trim().split("\r\n");
       resolve(
         new Headers(
@@ -82,7 +88,7 @@ async function sendOnce(call: Call, body: Blob, signal: AbortSignal, told: (sent
   });
 }
 
-function pause(ms: number, signal: AbortSignal): Promise<void> {
+function sleep(ms: number, signal: AbortSignal): Promise<void> {
   return new Promise((resolve) => {
     const done = () => {
       clearTimeout(timer);
@@ -94,136 +100,148 @@ function pause(ms: number, signal: AbortSignal): Promise<void> {
 }
 
 /** Sends a body, and again after a while when that may help. */
-async function send(call: Call, body: Blob, signal: AbortSignal, told: (sent: number) => void): Promise<Headers> {
+async function sendWithRetries(
+  call: ApiRequest,
+  body: Blob,
+  signal: AbortSignal,
+  onProgress: (sent: number) => void,
+): Promise<Headers> {
   for (let attempt = 1; ; attempt++) {
     signal.throwIfAborted();
     try {
-      return await sendOnce(call, body, signal, told);
+      return await sendOnce(call, body, signal, onProgress);
     } catch (error) {
-      told(0);
-      const helps = error instanceof Refusal && (error.isPassing || error.code === "BadDigest");
-      if (!helps || attempt === ATTEMPTS) return ended(error);
-      await pause(2 ** attempt * 500, signal);
+      onProgress(0);
+      const isRetryable = error instanceof ApiError && (error.isRetryable || error.code === "BadDigest");
+      if (!isRetryable || attempt === MAX_ATTEMPTS) return rethrowAndCheckSession(error);
+      await sleep(2 ** attempt * 500, signal);
     }
   }
 }
 
-async function whole(job: Job): Promise<void> {
+async function putObject(job: Job): Promise<void> {
   const { bucket, key, file } = job;
-  const headers = { "content-type": file.type || "application/octet-stream", "x-amz-checksum-crc32": await read(file) };
-  await inTurn(() => send({ method: "PUT", bucket, key, headers }, file, job.signal, job.told));
+  const headers = {
+    "content-type": file.type || "application/octet-stream",
+    "x-amz-checksum-crc32": await readChecksum(file),
+  };
+  await withSlot(() => sendWithRetries({ method: "PUT", bucket, key, headers }, file, job.signal, job.onProgress));
 }
 
 /** The checksum of a file or a part of it. */
-async function read(part: Blob): Promise<string> {
+async function readChecksum(part: Blob): Promise<string> {
   return checksum(part).catch(() => {
-    throw new Refusal("Unreadable", "The file can no longer be read. It may have been changed, moved or deleted.", 400);
+    throw new ApiError(
+      "Unreadable",
+      "The file can no longer be read. It may have been changed, moved or deleted.",
+      400,
+    );
   });
 }
 
-const place = ({ bucket, key, file }: Job): string =>
+const storageKey = ({ bucket, key, file }: Job): string =>
   `tenfour.upload:${JSON.stringify([bucket, key, file.size, file.lastModified])}`;
 
 /** The same file was being sent before the page was closed. */
-async function remembered(job: Job): Promise<Progress | undefined> {
-  const [id, partBytes] = JSON.parse(localStorage.getItem(place(job)) ?? "[]") as [string?, number?];
+async function loadMultipartState(job: Job): Promise<MultipartState | undefined> {
+  const [id, partBytes] = JSON.parse(localStorage.getItem(storageKey(job)) ?? "[]") as [string?, number?];
   if (!id || !partBytes) return undefined;
-  const done = new Map<number, Sent>();
-  for (let after = ""; ; ) {
-    const query = { uploadId: id, "part-number-marker": after || undefined };
-    const answer = await xml({ bucket: job.bucket, key: job.key, query }).catch(() => undefined);
-    if (!answer) return undefined;
-    for (const part of answer.children("Part")) {
+  const done = new Map<number, UploadedPart>();
+  for (let marker = ""; ; ) {
+    const query = { uploadId: id, "part-number-marker": marker || undefined };
+    const response = await s3Xml({ bucket: job.bucket, key: job.key, query }).catch(() => undefined);
+    if (!response) return undefined;
+    for (const part of response.children("Part")) {
       const number = Number(part.text("PartNumber"));
-      const isWhole = Number(part.text("Size")) === Math.min(partBytes, job.file.size - (number - 1) * partBytes);
+      const isComplete = Number(part.text("Size")) === Math.min(partBytes, job.file.size - (number - 1) * partBytes);
       const crc = part.text("ChecksumCRC32");
-      if (isWhole && crc) done.set(number, { number, etag: part.text("ETag"), crc });
+      if (isComplete && crc) done.set(number, { number, etag: part.text("ETag"), crc });
     }
-    if (answer.text("IsTruncated") !== "true") return { id, partBytes, done };
-    after = answer.text("NextPartNumberMarker");
+    if (response.text("IsTruncated") !== "true") return { id, partBytes, done };
+    marker = response.text("NextPartNumberMarker");
   }
 }
 
-async function begun(job: Job): Promise<Progress> {
+async function createMultipartUpload(job: Job): Promise<MultipartState> {
   const { bucket, key, file } = job;
   const headers = { "content-type": file.type || "application/octet-stream", "x-amz-checksum-algorithm": "CRC32" };
-  const answer = await xml({ method: "POST", bucket, key, query: { uploads: "" }, headers });
-  const partBytes = Math.max(PART, Math.ceil(file.size / PARTS_MAX / MIB) * MIB);
-  const progress = { id: answer.text("UploadId"), partBytes, done: new Map<number, Sent>() };
-  localStorage.setItem(place(job), JSON.stringify([progress.id, partBytes]));
+  const response = await s3Xml({ method: "POST", bucket, key, query: { uploads: "" }, headers });
+  const partBytes = Math.max(PART_BYTES, Math.ceil(file.size / PARTS_MAX / MIB) * MIB);
+  const progress = { id: response.text("UploadId"), partBytes, done: new Map<number, UploadedPart>() };
+  localStorage.setItem(storageKey(job), JSON.stringify([progress.id, partBytes]));
   return progress;
 }
 
-async function inParts(job: Job): Promise<void> {
+async function uploadInParts(job: Job): Promise<void> {
   const { bucket, key, file, signal } = job;
-  job.progress ??= (await remembered(job)) ?? (await begun(job));
+  job.progress ??= (await loadMultipartState(job)) ?? (await createMultipartUpload(job));
   const { id, partBytes, done } = job.progress;
-  const underway = new Map<number, number>();
+  const inFlight = new Map<number, number>();
   const sizeOf = (number: number) => Math.min(partBytes, file.size - (number - 1) * partBytes);
-  const tell = () => {
-    const there = [...done.keys()].reduce((sum, number) => sum + sizeOf(number), 0);
-    job.told([...underway.values()].reduce((sum, sent) => sum + sent, there));
+  const reportProgress = () => {
+    const completedBytes = [...done.keys()].reduce((sum, number) => sum + sizeOf(number), 0);
+    job.onProgress([...inFlight.values()].reduce((sum, sent) => sum + sent, completedBytes));
   };
-  tell();
-  const missing = Array.from({ length: Math.ceil(file.size / partBytes) }, (_, index) => index + 1);
-  const left = missing.filter((number) => !done.has(number));
+  reportProgress();
+  const partNumbers = Array.from({ length: Math.ceil(file.size / partBytes) }, (_, index) => index + 1);
+  const pending = partNumbers.filter((number) => !done.has(number));
   const part = async (number: number) => {
     const bytes = file.slice((number - 1) * partBytes, (number - 1) * partBytes + sizeOf(number));
-    const crc = await read(bytes);
+    const crc = await readChecksum(bytes);
     const query = { partNumber: String(number), uploadId: id };
     const call = { method: "PUT", bucket, key, query, headers: { "x-amz-checksum-crc32": crc } };
-    const answer = await send(call, bytes, signal, (sent) => {
-      underway.set(number, Math.min(sent, bytes.size));
-      tell();
+    const response = await sendWithRetries(call, bytes, signal, (sent) => {
+      inFlight.set(number, Math.min(sent, bytes.size));
+      reportProgress();
     });
-    underway.delete(number);
-    done.set(number, { number, etag: answer.get("etag") ?? "", crc });
-    tell();
+    inFlight.delete(number);
+    done.set(number, { number, etag: response.get("etag") ?? "", crc });
+    reportProgress();
   };
   let failure: unknown;
   const worker = async () => {
-    for (let number = left.shift(); number !== undefined && !failure; number = left.shift()) {
+    for (let number = pending.shift(); number !== undefined && !failure; number = pending.shift()) {
       const next = number;
-      await inTurn(() => part(next)).catch((error: unknown) => {
+      await withSlot(() => part(next)).catch((error: unknown) => {
         failure ??= error;
-        underway.delete(next);
+        inFlight.delete(next);
       });
     }
   };
-  await Promise.all(Array.from({ length: SENT_AT_ONCE }, worker));
+  await Promise.all(Array.from({ length: MAX_CONCURRENT_REQUESTS }, worker));
   if (failure) throw failure;
-  await completed(job, id, done);
+  await completeMultipartUpload(job, id, done);
 }
 
-async function completed(job: Job, id: string, done: Map<number, Sent>): Promise<void> {
+async function completeMultipartUpload(job: Job, id: string, done: Map<number, UploadedPart>): Promise<void> {
   const parts = [...done.values()].sort((a, b) => a.number - b.number);
-  const named = parts.map(({ number, etag, crc }) => {
+  const elements = parts.map(({ number, etag, crc }) => {
     return `<Part><PartNumber>${number}</PartNumber><ETag>${etag.replaceAll('"', "&quot;")}</ETag><ChecksumCRC32>${crc}</ChecksumCRC32></Part>`;
   });
-  const body = `<CompleteMultipartUpload xmlns="http://s3.amazonaws.com/doc/2006-03-01/">${named.join("")}</CompleteMultipartUpload>`;
+  const body = `<CompleteMultipartUpload xmlns="http://s3.amazonaws.com/doc/2006-03-01/">${elements.join("")}</CompleteMultipartUpload>`;
   const call = { method: "POST", bucket: job.bucket, key: job.key, query: { uploadId: id }, body };
   const text = await (await s3({ ...call, headers: { "content-type": "application/xml" } })).text();
   // What takes long is answered before it is done, so an error may stand behind a 200.
-  if (parsed(text).name === "Error") throw refusalOf(500, text);
-  localStorage.removeItem(place(job));
+  if (parseXml(text).name === "Error") throw parseError(500, text);
+  localStorage.removeItem(storageKey(job));
 }
 
-export async function transfer(job: Job): Promise<void> {
+export async function uploadFile(job: Job): Promise<void> {
   try {
-    await (job.file.size <= PART ? whole(job) : inParts(job));
+    await (job.file.size <= PART_BYTES ? putObject(job) : uploadInParts(job));
   } catch (error) {
     // The cluster has forgotten the upload: the next attempt begins anew.
-    if (error instanceof Refusal && error.code === "NoSuchUpload") {
+    if (error instanceof ApiError && error.code === "NoSuchUpload") {
       job.progress = undefined;
-      localStorage.removeItem(place(job));
+      localStorage.removeItem(storageKey(job));
     }
     throw error;
   }
 }
 
 /** Forgets what was sent of a file whose upload was cancelled. */
-export async function forget(job: Job): Promise<void> {
+export async function abortUpload(job: Job): Promise<void> {
   const id = job.progress?.id;
-  localStorage.removeItem(place(job));
+  localStorage.removeItem(storageKey(job));
   if (id) await s3({ method: "DELETE", bucket: job.bucket, key: job.key, query: { uploadId: id } });
 }

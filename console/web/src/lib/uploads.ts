@@ -1,151 +1,153 @@
 // The files that are being sent, whichever page is shown.
-import { inWords } from "./refusal.ts";
+import { errorMessage } from "./errors.ts";
 import { Store } from "./store.ts";
-import { forget, type Job, type Progress, transfer } from "./transfer.ts";
+import { abortUpload, type Job, type MultipartState, uploadFile } from "./transfer.ts";
 
-export type State = "waiting" | "running" | "done" | "failed" | "cancelled";
+export type UploadState = "waiting" | "running" | "done" | "failed" | "cancelled";
 
 export interface Upload {
   number: number;
   bucket: string;
   key: string;
   file: File;
-  state: State;
+  state: UploadState;
   sent: number;
   error: string;
-  stop: AbortController;
-  progress?: Progress | undefined;
+  controller: AbortController;
+  progress?: MultipartState | undefined;
 }
 
 /** Files that are begun at once; their parts take turns. */
-const FILES_AT_ONCE = 4;
+const MAX_CONCURRENT_FILES = 4;
 /** The page is told of progress as often as a person can read it, ms. */
-const TOLD_EVERY = 200;
+const NOTIFY_INTERVAL_MS = 200;
 
 export const uploads = new Store<Upload[]>([]);
 /** Counts up when a file has arrived, so that lists can show it. */
-export const arrived = new Store(0);
-let numbers = 0;
-let isTelling = false;
+export const completedUploads = new Store(0);
+let lastNumber = 0;
+let isNotifyScheduled = false;
 
-function tell(): void {
-  if (isTelling) return;
-  isTelling = true;
+function scheduleNotify(): void {
+  if (isNotifyScheduled) return;
+  isNotifyScheduled = true;
   setTimeout(() => {
-    isTelling = false;
-    uploads.changed();
-  }, TOLD_EVERY);
+    isNotifyScheduled = false;
+    uploads.notify();
+  }, NOTIFY_INTERVAL_MS);
 }
 
-export const isOpen = ({ state }: Upload): boolean => state === "waiting" || state === "running";
+export const isActive = ({ state }: Upload): boolean => state === "waiting" || state === "running";
 
 async function run(upload: Upload): Promise<void> {
   upload.state = "running";
-  const { bucket, key, file, progress, stop } = upload;
-  const told = (sent: number) => {
+  const { bucket, key, file, progress, controller } = upload;
+  const onProgress = (sent: number) => {
     upload.sent = sent;
-    tell();
+    scheduleNotify();
   };
-  const job: Job = { bucket, key, file, progress, signal: stop.signal, told };
+  const job: Job = { bucket, key, file, progress, signal: controller.signal, onProgress };
   try {
-    await transfer(job);
+    await uploadFile(job);
     upload.state = "done";
     upload.sent = file.size;
-    arrived.value++;
+    completedUploads.value++;
   } catch (error) {
     upload.progress = job.progress;
-    if (stop.signal.aborted) {
+    if (controller.signal.aborted) {
       upload.state = "cancelled";
-      await forget(job).catch(() => undefined);
+      await abortUpload(job).catch(() => undefined);
     } else {
       upload.state = "failed";
-      upload.error = inWords(error);
+      upload.error = errorMessage(error);
     }
   }
-  tell();
-  begin();
+  scheduleNotify();
+  startQueued();
 }
 
-function begin(): void {
+function startQueued(): void {
   const running = uploads.value.filter(({ state }) => state === "running").length;
-  const next = uploads.value.filter(({ state }) => state === "waiting").slice(0, FILES_AT_ONCE - running);
+  const next = uploads.value.filter(({ state }) => state === "waiting").slice(0, MAX_CONCURRENT_FILES - running);
   for (const upload of next) void run(upload);
-  tell();
+  scheduleNotify();
 }
 
-export interface Chosen {
+export interface SelectedFile {
   /** With the folders that it was in. */
   path: string;
   file: File;
 }
 
-export function send(bucket: string, prefix: string, chosen: Chosen[]): void {
-  const added = chosen.map(({ path, file }): Upload => {
-    const number = ++numbers;
+export function enqueueUploads(bucket: string, prefix: string, files: SelectedFile[]): void {
+  const added = files.map(({ path, file }): Upload => {
+    const number = ++lastNumber;
     const key = prefix + path;
-    return { number, bucket, key, file, state: "waiting", sent: 0, error: "", stop: new AbortController() };
+    return { number, bucket, key, file, state: "waiting", sent: 0, error: "", controller: new AbortController() };
   });
   uploads.value = [...uploads.value, ...added];
-  begin();
+  startQueued();
 }
 
 /** Sends what is missing of a file that failed. */
 export function resume(upload: Upload): void {
   upload.state = "waiting";
   upload.error = "";
-  begin();
+  startQueued();
 }
 
 export function cancel(upload: Upload): void {
-  upload.stop.abort();
+  upload.controller.abort();
   if (upload.state !== "running") {
-    const { bucket, key, file, progress, stop, number } = upload;
-    if (progress) void forget({ bucket, key, file, progress, signal: stop.signal, told: () => undefined });
+    const { bucket, key, file, progress, controller, number } = upload;
+    if (progress)
+      void abortUpload({ bucket, key, file, progress, signal: controller.signal, onProgress: () => undefined });
     uploads.value = uploads.value.filter((other) => other.number !== number);
   }
-  tell();
+  scheduleNotify();
 }
 
 /** Takes those off the list that are over. */
-export function clear(): void {
-  uploads.value = uploads.value.filter(isOpen);
+export function clearFinished(): void {
+  uploads.value = uploads.value.filter(isActive);
 }
 
 window.addEventListener("beforeunload", (event) => {
-  if (uploads.value.some(isOpen)) event.preventDefault();
+  if (uploads.value.some(isActive)) event.preventDefault();
 });
 
-const entriesOf = (folder: FileSystemDirectoryEntry): Promise<FileSystemEntry[]> => {
-  const reader = folder.createReader();
+const readDirectory = (directory: FileSystemDirectoryEntry): Promise<FileSystemEntry[]> => {
+  const reader = directory.createReader();
   const all: FileSystemEntry[] = [];
   return new Promise((resolve, reject) => {
     // A reader gives them a hundred at a time, and none at the end.
-    const more = () =>
-      reader.readEntries((some) => {
-        all.push(...some);
-        some.length ? more() : resolve(all);
+    const readBatch = () =>
+      reader.readEntries((batch) => {
+        all.push(...batch);
+        batch.length ? readBatch() : resolve(all);
       }, reject);
-    more();
+    readBatch();
   });
 };
 
-async function below(entry: FileSystemEntry): Promise<Chosen[]> {
+async function collectFiles(entry: FileSystemEntry): Promise<SelectedFile[]> {
   if (entry.isDirectory) {
-    const found: Chosen[] = [];
-    for (const one of await entriesOf(entry as FileSystemDirectoryEntry)) found.push(...(await below(one)));
-    return found;
+    const files: SelectedFile[] = [];
+    for (const child of await readDirectory(entry as FileSystemDirectoryEntry))
+      files.push(...(await collectFiles(child)));
+    return files;
   }
   const file = await new Promise<File>((resolve, reject) => (entry as FileSystemFileEntry).file(resolve, reject));
   return [{ path: entry.fullPath.replace(/^\//, ""), file }];
 }
 
 /** What was dropped on the page, with all that is in its folders. */
-export async function dropped(data: DataTransfer): Promise<Chosen[]> {
+export async function droppedFiles(data: DataTransfer): Promise<SelectedFile[]> {
   // They are gone when this function first waits.
   const entries = [...data.items].map((item) => item.webkitGetAsEntry()).filter((entry) => entry !== null);
   if (!entries.length) return [...data.files].map((file) => ({ path: file.name, file }));
-  return (await Promise.all(entries.map(below))).flat();
+  return (await Promise.all(entries.map(collectFiles))).flat();
 }
 
-export const chosen = (files: FileList | null): Chosen[] =>
+export const selectedFiles = (files: FileList | null): SelectedFile[] =>
   [...(files ?? [])].map((file) => ({ path: file.webkitRelativePath || file.name, file }));

@@ -1,6 +1,6 @@
 // XML of S3, IAM and STS, as small trees.
 
-export class Tree {
+export class XmlNode {
   constructor(private readonly element: Element | undefined) {}
 
   get name(): string {
@@ -8,13 +8,15 @@ export class Tree {
   }
 
   /** The first child of this name; an empty tree when there is none. */
-  child(name: string): Tree {
-    return new Tree(this.children(name)[0]?.element);
+  child(name: string): XmlNode {
+    return new XmlNode(this.children(name)[0]?.element);
   }
 
-  children(name?: string): Tree[] {
+  children(name?: string): XmlNode[] {
     const all = [...(this.element?.children ?? [])];
-    return all.filter((one) => name === undefined || one.localName === name).map((one) => new Tree(one));
+    return all
+      .filter((element) => name === undefined || element.localName === name)
+      .map((element) => new XmlNode(element));
   }
 
   /** The text of a child; empty when there is none. */
@@ -23,16 +25,16 @@ export class Tree {
   }
 
   /** Of IAM's lists. */
-  members(name: string): Tree[] {
+  members(name: string): XmlNode[] {
     return this.child(name).children("member");
   }
 }
 
-export function parsed(text: string): Tree {
+export function parseXml(text: string): XmlNode {
   // Of an error the parser makes a page with a style, which the page's policy refuses with noise.
-  if (!text.startsWith("<")) return new Tree(undefined);
+  if (!text.startsWith("<")) return new XmlNode(undefined);
   const root = new DOMParser().parseFromString(text, "application/xml").documentElement;
-  return new Tree(
+  return new XmlNode(
     root.getElementsByTagName("parsererror").length || root.localName === "parsererror" ? undefined : root,
   );
 }

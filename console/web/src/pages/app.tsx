@@ -1,22 +1,22 @@
 // The frame around all pages, and which one is shown.
 import type { ComponentType } from "preact";
 import { useEffect, useRef } from "preact/hooks";
-import { type Whoami, whoami } from "../lib/admin.ts";
+import { getWhoami, type Whoami } from "../lib/admin.ts";
 import { href, type Route, route } from "../lib/route.ts";
-import { enter, entrance, session } from "../lib/session.ts";
+import { loadSignInInfo, session, signInInfo } from "../lib/session.ts";
 import { useStore } from "../lib/store.ts";
 import { signOut } from "../lib/tabs.ts";
-import { Boundary } from "../ui/boundary.tsx";
-import { Colours } from "../ui/colours.tsx";
+import { ErrorBoundary } from "../ui/boundary.tsx";
+import { ErrorNotice, Loading, Toast } from "../ui/components.tsx";
 import { useLoad } from "../ui/load.ts";
-import { Failure, Said, Waiting } from "../ui/parts.tsx";
+import { ThemeSelect } from "../ui/theme.tsx";
 import { BucketList } from "./buckets.tsx";
 import { Folder } from "./folder.tsx";
 import { Host } from "./host.tsx";
 import { Hosts } from "./hosts.tsx";
 import { ObjectPage } from "./object.tsx";
 import { Overview } from "./overview.tsx";
-import { may, type PageProps } from "./props.ts";
+import { isAllowed, type PageProps } from "./props.ts";
 import { Requests } from "./requests.tsx";
 import { Settings } from "./settings.tsx";
 import { SignIn } from "./sign-in.tsx";
@@ -24,32 +24,32 @@ import { UploadList } from "./upload-list.tsx";
 import { UserPage } from "./user.tsx";
 import { Users } from "./users.tsx";
 
-interface Place {
-  show: ComponentType<PageProps>;
+interface PageEntry {
+  component: ComponentType<PageProps>;
   /** The entry of the menu that it belongs to. */
-  below: string;
+  section: string;
 }
 
-const PLACES: Record<string, Place> = {
-  overview: { show: Overview, below: "overview" },
-  hosts: { show: Hosts, below: "hosts" },
-  host: { show: Host, below: "hosts" },
-  buckets: { show: BucketList, below: "buckets" },
-  bucket: { show: Folder, below: "buckets" },
-  object: { show: ObjectPage, below: "buckets" },
-  settings: { show: Settings, below: "buckets" },
-  users: { show: Users, below: "users" },
-  user: { show: UserPage, below: "users" },
-  requests: { show: Requests, below: "requests" },
+const PAGES: Record<string, PageEntry> = {
+  overview: { component: Overview, section: "overview" },
+  hosts: { component: Hosts, section: "hosts" },
+  host: { component: Host, section: "hosts" },
+  buckets: { component: BucketList, section: "buckets" },
+  bucket: { component: Folder, section: "buckets" },
+  object: { component: ObjectPage, section: "buckets" },
+  settings: { component: Settings, section: "buckets" },
+  users: { component: Users, section: "users" },
+  user: { component: UserPage, section: "users" },
+  requests: { component: Requests, section: "requests" },
 };
 
 /** The menu, and what somebody must be allowed to do for whom an entry is there. */
 const MENU = [
-  { page: "overview", words: "Overview", needs: "tenfour:GetCluster" },
-  { page: "hosts", words: "Hosts", needs: "tenfour:GetCluster" },
-  { page: "buckets", words: "Buckets" },
-  { page: "users", words: "Users" },
-  { page: "requests", words: "Requests", needs: "tenfour:GetAuditLog" },
+  { page: "overview", label: "Overview", permission: "tenfour:GetCluster" },
+  { page: "hosts", label: "Hosts", permission: "tenfour:GetCluster" },
+  { page: "buckets", label: "Buckets" },
+  { page: "users", label: "Users" },
+  { page: "requests", label: "Requests", permission: "tenfour:GetAuditLog" },
 ];
 
 export function App() {
@@ -58,18 +58,18 @@ export function App() {
 }
 
 /** A page that was loaded anew does not know where S3 is, nor what time it is there. */
-async function known(): Promise<Whoami> {
-  if (!entrance.value) await enter();
-  return whoami();
+async function loadIdentity(): Promise<Whoami> {
+  if (!signInInfo.value) await loadSignInInfo();
+  return getWhoami();
 }
 
 function SignedIn() {
-  const me = useLoad(known, []);
-  const now = useStore(route);
+  const me = useLoad(loadIdentity, []);
+  const currentRoute = useStore(route);
   if (!me.value) {
     return (
-      <main class="alone">
-        {me.error ? <Failure error={me.error} retry={me.reload} /> : <Waiting what="Signing in" />}
+      <main class="standalone">
+        {me.error ? <ErrorNotice error={me.error} retry={me.reload} /> : <Loading what="Signing in" />}
         {Boolean(me.error) && (
           <button type="button" onClick={() => signOut()}>
             Sign out
@@ -78,62 +78,68 @@ function SignedIn() {
       </main>
     );
   }
-  return <Frame me={me.value} now={now} />;
+  return <Layout me={me.value} currentRoute={currentRoute} />;
 }
 
-function Frame({ me, now }: { me: Whoami; now: Route }) {
+function Layout({ me, currentRoute }: { me: Whoami; currentRoute: Route }) {
   const main = useRef<HTMLElement>(null);
-  const entries = MENU.filter(({ needs }) => !needs || may(me, needs));
-  const wanted = PLACES[now.page];
-  const isOffered = entries.some(({ page }) => page === wanted?.below);
-  const { show: Page, below } = (isOffered && wanted) || (PLACES.buckets as Place);
-  const words = MENU.find(({ page }) => page === below)?.words ?? "";
+  const entries = MENU.filter(({ permission }) => !permission || isAllowed(me, permission));
+  const requested = PAGES[currentRoute.page];
+  const isVisible = entries.some(({ page }) => page === requested?.section);
+  const { component: Page, section } = (isVisible && requested) || (PAGES.buckets as PageEntry);
+  const label = MENU.find(({ page }) => page === section)?.label ?? "";
   useEffect(() => {
-    document.title = `${now.of.name ?? now.of.key ?? now.of.bucket ?? words} – tenfour`;
+    document.title = `${currentRoute.params.name ?? currentRoute.params.key ?? currentRoute.params.bucket ?? label} – tenfour`;
     window.scrollTo(0, 0);
-  }, [now, words]);
+  }, [currentRoute, label]);
   return (
     <>
       <button type="button" class="skip" onClick={() => main.current?.focus()}>
         Skip to content
       </button>
-      <header class="frame">
+      <header class="top-bar">
         <a class="brand" href={href("")}>
           <img src="icon.svg" alt="" width="22" height="22" />
           tenfour
         </a>
         <nav aria-label="Main">
-          {entries.map(({ page, words: entry }) => (
-            <a key={page} href={href(page)} aria-current={page === below ? "page" : undefined}>
+          {entries.map(({ page, label: entry }) => (
+            <a key={page} href={href(page)} aria-current={page === section ? "page" : undefined}>
               {entry}
             </a>
           ))}
         </nav>
-        <Me me={me} />
+        <UserMenu me={me} />
       </header>
       <main ref={main} tabIndex={-1}>
-        <Boundary key={JSON.stringify(now)}>
+        <ErrorBoundary key={JSON.stringify(currentRoute)}>
           <Page
-            key={JSON.stringify([now.page, now.of.bucket, now.of.name, now.of.key, now.of.id])}
-            of={now.of}
+            key={JSON.stringify([
+              currentRoute.page,
+              currentRoute.params.bucket,
+              currentRoute.params.name,
+              currentRoute.params.key,
+              currentRoute.params.id,
+            ])}
+            params={currentRoute.params}
             me={me}
           />
-        </Boundary>
+        </ErrorBoundary>
       </main>
       <UploadList />
-      <Said />
+      <Toast />
     </>
   );
 }
 
 /** Who is signed in. It closes when something else is clicked. */
-function Me({ me }: { me: Whoami }) {
-  const place = useRef<HTMLDetailsElement>(null);
+function UserMenu({ me }: { me: Whoami }) {
+  const ref = useRef<HTMLDetailsElement>(null);
   useEffect(() => {
     const close = (event: Event) => {
-      const isElsewhere =
-        event instanceof KeyboardEvent ? event.key === "Escape" : !place.current?.contains(event.target as Node);
-      if (isElsewhere && place.current) place.current.open = false;
+      const shouldClose =
+        event instanceof KeyboardEvent ? event.key === "Escape" : !ref.current?.contains(event.target as Node);
+      if (shouldClose && ref.current) ref.current.open = false;
     };
     document.addEventListener("click", close);
     document.addEventListener("keydown", close);
@@ -143,11 +149,11 @@ function Me({ me }: { me: Whoami }) {
     };
   }, []);
   return (
-    <details class="me" ref={place}>
+    <details class="user-menu" ref={ref}>
       <summary>{me.user}</summary>
       <div>
-        <p class="quiet">{me.arn}</p>
-        <Colours />
+        <p class="muted">{me.arn}</p>
+        <ThemeSelect />
         <button type="button" onClick={() => signOut()}>
           Sign out
         </button>

@@ -1,61 +1,61 @@
 // The buckets that the user may see, with what they hold.
 import { useState } from "preact/hooks";
-import { type Usage, usage } from "../lib/admin.ts";
-import { before } from "../lib/encode.ts";
-import { go, href } from "../lib/route.ts";
-import { type Bucket, buckets, PAGE } from "../lib/s3.ts";
-import { makeBucket } from "../lib/settings.ts";
-import { bytes, count, when } from "../lib/words.ts";
-import { Ask } from "../ui/dialog.tsx";
-import { useLoad, usePages, useSettled } from "../ui/load.ts";
-import { Failure, Field, Heading, Pager, Waiting } from "../ui/parts.tsx";
-import { may, type PageProps } from "./props.ts";
+import { getUsage, type Usage } from "../lib/admin.ts";
+import { precedingBucketName } from "../lib/encode.ts";
+import { formatBytes, formatCount, formatDateTime } from "../lib/format.ts";
+import { href, navigate } from "../lib/route.ts";
+import { type Bucket, listBuckets, PAGE_SIZE } from "../lib/s3.ts";
+import { createBucket } from "../lib/settings.ts";
+import { ErrorNotice, Field, Heading, Loading, Pager } from "../ui/components.tsx";
+import { ConfirmDialog } from "../ui/dialog.tsx";
+import { useDebounced, useLoad, usePages } from "../ui/load.ts";
+import { isAllowed, type PageProps } from "./props.ts";
 
-async function held(shown: Bucket[]): Promise<Map<string, Usage>> {
-  const first = shown[0];
-  const all = first ? await usage(before(first.name), PAGE) : [];
-  return new Map(all.map((one) => [one.name, one]));
+async function loadUsage(visible: Bucket[]): Promise<Map<string, Usage>> {
+  const first = visible[0];
+  const all = first ? await getUsage(precedingBucketName(first.name), PAGE_SIZE) : [];
+  return new Map(all.map((entry) => [entry.name, entry]));
 }
 
 export function BucketList({ me }: PageProps) {
-  const [sought, setSought] = useState("");
-  const [isMaking, setMaking] = useState(false);
-  const prefix = useSettled(sought);
-  const pages = usePages((token) => buckets(prefix, token), ["buckets", prefix]);
-  const isTold = may(me, "tenfour:GetCluster");
+  const [filter, setFilter] = useState("");
+  const [isCreating, setCreating] = useState(false);
+  const prefix = useDebounced(filter);
+  const pages = usePages((token) => listBuckets(prefix, token), ["buckets", prefix]);
+  const canSeeUsage = isAllowed(me, "tenfour:GetCluster");
   const names = pages.items.map(({ name }) => name);
-  const holds = useLoad(
-    () => (isTold ? held(pages.items) : Promise.resolve(new Map<string, Usage>())),
-    ["usage", names, isTold],
+  const usageByBucket = useLoad(
+    () => (canSeeUsage ? loadUsage(pages.items) : Promise.resolve(new Map<string, Usage>())),
+    ["usage", names, canSeeUsage],
   );
-  const cell = (name: string, show: (of: Usage) => string) => {
-    const known = holds.value?.get(name);
-    return known ? show(known) : "";
+  const cell = (name: string, format: (entry: Usage) => string) => {
+    const entry = usageByBucket.value?.get(name);
+    return entry ? format(entry) : "";
   };
   const isEmpty = Boolean(pages.value) && !pages.items.length;
   return (
     <>
       <Heading>Buckets</Heading>
-      <div class="tools">
-        <Field label="Filter by prefix" type="search" value={sought} onInput={setSought} />
-        <button type="button" class="main" onClick={() => setMaking(true)}>
+      <div class="toolbar">
+        <Field label="Filter by prefix" type="search" value={filter} onInput={setFilter} />
+        <button type="button" class="primary" onClick={() => setCreating(true)}>
           New bucket
         </button>
       </div>
-      <Failure error={pages.error} retry={pages.reload} />
-      {!pages.value && !pages.error && <Waiting />}
+      <ErrorNotice error={pages.error} retry={pages.reload} />
+      {!pages.value && !pages.error && <Loading />}
       {isEmpty && (
         <p>
           {prefix ? `No bucket name starts with “${prefix}”.` : "You have no buckets yet. Create one to upload files."}
         </p>
       )}
       {pages.items.length > 0 && (
-        <div class="scrolls">
+        <div class="scrollable">
           <table>
             <thead>
               <tr>
                 <th scope="col">Name</th>
-                {isTold && (
+                {canSeeUsage && (
                   <>
                     <th scope="col" class="number">
                       Objects
@@ -65,7 +65,7 @@ export function BucketList({ me }: PageProps) {
                     </th>
                   </>
                 )}
-                <th scope="col" class="aside">
+                <th scope="col" class="wide-only">
                   Created
                 </th>
               </tr>
@@ -76,37 +76,45 @@ export function BucketList({ me }: PageProps) {
                   <th scope="row" class="key">
                     <a href={href("bucket", { bucket: name })}>{name}</a>
                   </th>
-                  {isTold && (
+                  {canSeeUsage && (
                     <>
-                      <td class="number">{cell(name, (of) => count(of.objects))}</td>
+                      <td class="number">{cell(name, (entry) => formatCount(entry.objects))}</td>
                       <td class="number">
-                        {cell(name, (of) =>
-                          of.quota_bytes ? `${bytes(of.bytes)} of ${bytes(of.quota_bytes)}` : bytes(of.bytes),
+                        {cell(name, (entry) =>
+                          entry.quota_bytes
+                            ? `${formatBytes(entry.bytes)} of ${formatBytes(entry.quota_bytes)}`
+                            : formatBytes(entry.bytes),
                         )}
                       </td>
                     </>
                   )}
-                  <td class="aside">{when(created)}</td>
+                  <td class="wide-only">{formatDateTime(created)}</td>
                 </tr>
               ))}
             </tbody>
           </table>
         </div>
       )}
-      <Pager pages={pages} size={PAGE} what="buckets" />
-      {isMaking && <NewBucket onClose={() => setMaking(false)} />}
+      <Pager pages={pages} size={PAGE_SIZE} what="buckets" />
+      {isCreating && <NewBucket onClose={() => setCreating(false)} />}
     </>
   );
 }
 
 function NewBucket({ onClose }: { onClose: () => void }) {
   const [name, setName] = useState("");
-  const act = async () => {
-    await makeBucket(name);
-    go("bucket", { bucket: name });
+  const onConfirm = async () => {
+    await createBucket(name);
+    navigate("bucket", { bucket: name });
   };
   return (
-    <Ask title="New bucket" verb="Create" act={act} onClose={onClose} isMissing={!name}>
+    <ConfirmDialog
+      title="New bucket"
+      confirmLabel="Create"
+      onConfirm={onConfirm}
+      onClose={onClose}
+      isIncomplete={!name}
+    >
       <Field
         label="Name"
         value={name}
@@ -115,6 +123,6 @@ function NewBucket({ onClose }: { onClose: () => void }) {
         autofocus
         required
       />
-    </Ask>
+    </ConfirmDialog>
   );
 }

@@ -1,61 +1,72 @@
 // Asks before files, folders or versions are deleted.
 import { useState } from "preact/hooks";
-import { type Entry, KEYS_MAX, objects, remove, removeFolder } from "../lib/s3.ts";
+import { baseName, formatCount, pluralize } from "../lib/format.ts";
+import { deleteObjects, deletePrefix, type Entry, KEYS_MAX, listObjects } from "../lib/s3.ts";
 import { versioning } from "../lib/settings.ts";
-import { count, counted, nameOf } from "../lib/words.ts";
-import { Ask } from "../ui/dialog.tsx";
+import { showToast } from "../ui/components.tsx";
+import { ConfirmDialog } from "../ui/dialog.tsx";
 import { useLoad } from "../ui/load.ts";
-import { say } from "../ui/parts.tsx";
 
-interface DeleteProps {
+interface DeleteDialogProps {
   bucket: string;
   entries: Entry[];
-  done: () => void;
+  onDone: () => void;
   onClose: () => void;
 }
 
 /** How many objects are in folders; of many it is enough to know that they are many. */
-async function inside(bucket: string, folders: Entry[]): Promise<string> {
+async function countObjects(bucket: string, folders: Entry[]): Promise<string> {
   let sum = 0;
   for (const { key } of folders) {
-    const { items, next } = await objects({ bucket, prefix: key, isDeep: true, most: KEYS_MAX });
+    const { items, next } = await listObjects({ bucket, prefix: key, recursive: true, limit: KEYS_MAX });
     sum += items.length;
-    if (next) return `more than ${count(KEYS_MAX)} objects`;
+    if (next) return `more than ${formatCount(KEYS_MAX)} objects`;
   }
-  return counted(sum, "object");
+  return pluralize(sum, "object");
 }
 
-export function Delete({ bucket, entries, done, onClose }: DeleteProps) {
-  const [gone, setGone] = useState(0);
+export function DeleteDialog({ bucket, entries, onDone, onClose }: DeleteDialogProps) {
+  const [deleted, setDeleted] = useState(0);
   const folders = entries.filter(({ isFolder }) => isFolder);
   const files = entries.filter(({ isFolder }) => !isFolder);
-  const isForGood = files.some(({ version }) => version);
-  const holds = useLoad(() => inside(bucket, folders), ["inside", bucket, folders.map(({ key }) => key)]);
-  const keeps = useLoad(() => versioning(bucket), ["versioning", bucket]);
-  const act = async () => {
+  const isPermanent = files.some(({ version }) => version);
+  const folderContents = useLoad(
+    () => countObjects(bucket, folders),
+    ["inside", bucket, folders.map(({ key }) => key)],
+  );
+  const versioningStatus = useLoad(() => versioning(bucket), ["versioning", bucket]);
+  const onConfirm = async () => {
     for (let start = 0; start < files.length; start += KEYS_MAX)
-      await remove(bucket, files.slice(start, start + KEYS_MAX));
-    for (const { key } of folders) await removeFolder(bucket, key, setGone);
-    say("Deleted.");
-    done();
+      await deleteObjects(bucket, files.slice(start, start + KEYS_MAX));
+    for (const { key } of folders) await deletePrefix(bucket, key, setDeleted);
+    showToast("Deleted.");
+    onDone();
   };
   const first = entries[0];
-  const what = entries.length === 1 && first ? `“${nameOf(first.key)}”` : counted(entries.length, "entry", "entries");
+  const subject =
+    entries.length === 1 && first ? `“${baseName(first.key)}”` : pluralize(entries.length, "entry", "entries");
   return (
-    <Ask title={`Delete ${what}?`} verb="Delete" isDangerous act={act} onClose={onClose}>
+    <ConfirmDialog
+      title={`Delete ${subject}?`}
+      confirmLabel="Delete"
+      isDangerous
+      onConfirm={onConfirm}
+      onClose={onClose}
+    >
       {folders.length > 0 && (
         <p>
-          This deletes everything in the {folders.length === 1 ? "folder" : "folders"}: {holds.value ?? "counting…"}.
+          This deletes everything in the {folders.length === 1 ? "folder" : "folders"}:{" "}
+          {folderContents.value ?? "counting…"}.
         </p>
       )}
       <p>
-        {isForGood
+        {isPermanent
           ? "These versions are deleted permanently. Deleting a delete marker restores its file."
-          : keeps.value === "Enabled"
+          : versioningStatus.value === "Enabled"
             ? "Versioning is enabled, so you can restore deleted files under “Show versions”."
             : "This cannot be undone: versioning is not enabled for this bucket."}
       </p>
-      {gone > 0 && <p role="status">{count(gone)} deleted…</p>}
-    </Ask>
+      {deleted > 0 && <p role="status">{formatCount(deleted)} deleted…</p>}
+    </ConfirmDialog>
   );
 }

@@ -1,80 +1,80 @@
 // What is in a bucket, folder by folder.
 import { useEffect, useRef, useState } from "preact/hooks";
-import { s3 } from "../lib/call.ts";
-import { go, href } from "../lib/route.ts";
-import { type Entry, objects, PAGE, versions } from "../lib/s3.ts";
+import { baseName, formatBytes, formatDateTime, pluralize } from "../lib/format.ts";
+import { s3 } from "../lib/request.ts";
+import { href, navigate } from "../lib/route.ts";
+import { type Entry, listObjects, PAGE_SIZE, versions } from "../lib/s3.ts";
 import { useStore } from "../lib/store.ts";
-import { arrived, type Chosen, chosen, dropped, send } from "../lib/uploads.ts";
-import { bytes, counted, nameOf, when } from "../lib/words.ts";
-import { Ask } from "../ui/dialog.tsx";
-import { usePages, useSettled } from "../ui/load.ts";
-import { Failure, Field, Heading, Pager, State, say, Waiting } from "../ui/parts.tsx";
-import { Delete } from "./delete.tsx";
+import { completedUploads, droppedFiles, enqueueUploads, type SelectedFile, selectedFiles } from "../lib/uploads.ts";
+import { ErrorNotice, Field, Heading, Loading, Pager, Status, showToast } from "../ui/components.tsx";
+import { ConfirmDialog } from "../ui/dialog.tsx";
+import { useDebounced, usePages } from "../ui/load.ts";
+import { Breadcrumbs } from "./breadcrumbs.tsx";
+import { DeleteDialog } from "./delete.tsx";
 import { download } from "./object.tsx";
-import { Path } from "./path.tsx";
 import type { PageProps } from "./props.ts";
-import { Share } from "./share.tsx";
+import { ShareDialog } from "./share.tsx";
 
-type Asked = "delete" | "share" | "share-all" | "folder";
+type DialogKind = "delete" | "share" | "share-all" | "folder";
 
-const idOf = (entry: Entry): string => `${entry.key}\n${entry.version ?? ""}`;
+const entryId = (entry: Entry): string => `${entry.key}\n${entry.version ?? ""}`;
 
-export function Folder({ of }: PageProps) {
-  const bucket = of.bucket ?? "";
-  const folder = of.prefix ?? "";
-  const [sought, setSought] = useState("");
-  const [hasVersions, setVersions] = useState(false);
-  const [picked, setPicked] = useState(new Set<string>());
-  const [asked, setAsked] = useState<Asked>();
-  const prefix = folder + useSettled(sought);
+export function Folder({ params }: PageProps) {
+  const bucket = params.bucket ?? "";
+  const folder = params.prefix ?? "";
+  const [filter, setFilter] = useState("");
+  const [showVersions, setShowVersions] = useState(false);
+  const [selection, setSelection] = useState(new Set<string>());
+  const [dialog, setDialog] = useState<DialogKind>();
+  const prefix = folder + useDebounced(filter);
   // Files that arrive one after the other do not have the list read again for each of them.
-  const news = useSettled(useStore(arrived), 1000);
-  const list = hasVersions ? versions : objects;
-  const pages = usePages((token) => list({ bucket, prefix, token }), ["objects", bucket, prefix, hasVersions]);
-  const first = useRef(news);
+  const uploadCount = useDebounced(useStore(completedUploads), 1000);
+  const list = showVersions ? versions : listObjects;
+  const pages = usePages((token) => list({ bucket, prefix, token }), ["objects", bucket, prefix, showVersions]);
+  const lastUploadCount = useRef(uploadCount);
   useEffect(() => {
-    if (news !== first.current) pages.reload();
-    first.current = news;
-  }, [news, pages.reload]);
+    if (uploadCount !== lastUploadCount.current) pages.reload();
+    lastUploadCount.current = uploadCount;
+  }, [uploadCount, pages.reload]);
   useEffect(() => {
-    setSought("");
-    setPicked(new Set());
+    setFilter("");
+    setSelection(new Set());
   }, [bucket, folder]);
 
   // The folder itself may be there as an empty object.
   const items = pages.items.filter((entry) => entry.key !== folder || entry.version);
-  const pick = (entry: Entry, isPicked: boolean) => {
-    const next = new Set(picked);
-    isPicked ? next.add(idOf(entry)) : next.delete(idOf(entry));
-    setPicked(next);
+  const select = (entry: Entry, isSelected: boolean) => {
+    const next = new Set(selection);
+    isSelected ? next.add(entryId(entry)) : next.delete(entryId(entry));
+    setSelection(next);
   };
-  const isAll = items.length > 0 && items.every((entry) => picked.has(idOf(entry)));
-  const upload = (files: Chosen[]) => {
+  const isAllSelected = items.length > 0 && items.every((entry) => selection.has(entryId(entry)));
+  const upload = (files: SelectedFile[]) => {
     if (!files.length) return;
-    send(bucket, folder, files);
-    say(`Uploading ${counted(files.length, "file")} to ${bucket}/${folder}`);
+    enqueueUploads(bucket, folder, files);
+    showToast(`Uploading ${pluralize(files.length, "file")} to ${bucket}/${folder}`);
   };
-  const finished = () => {
-    setPicked(new Set());
+  const refresh = () => {
+    setSelection(new Set());
     pages.reload();
   };
   // Actions apply only to what is shown. Entries that a filter, another page or another view hides are deselected.
-  const entries = items.filter((entry) => picked.has(idOf(entry)));
+  const entries = items.filter((entry) => selection.has(entryId(entry)));
   useEffect(() => {
-    const shown = new Set(pages.value?.items.map(idOf));
-    if (pages.value) setPicked((before) => new Set([...before].filter((id) => shown.has(id))));
+    const visible = new Set(pages.value?.items.map(entryId));
+    if (pages.value) setSelection((previous) => new Set([...previous].filter((id) => visible.has(id))));
   }, [pages.value]);
   return (
-    <DropArea place={`${bucket}/${folder}`} onFiles={upload}>
-      <Path bucket={bucket} inside={folder ? folder.replace(/[^/]*\/$/, "") : undefined} />
+    <DropArea destination={`${bucket}/${folder}`} onFiles={upload}>
+      <Breadcrumbs bucket={bucket} parent={folder ? folder.replace(/[^/]*\/$/, "") : undefined} />
       <Heading>{folder ? folder.split("/").at(-2) || "/" : bucket}</Heading>
-      <div class="tools">
-        <Picker label="Upload files" isMain onFiles={upload} />
-        <Picker label="Upload a folder" isFolder onFiles={upload} />
-        <button type="button" onClick={() => setAsked("folder")}>
+      <div class="toolbar">
+        <FilePicker label="Upload files" isPrimary onFiles={upload} />
+        <FilePicker label="Upload a folder" isFolder onFiles={upload} />
+        <button type="button" onClick={() => setDialog("folder")}>
           New folder
         </button>
-        <button type="button" onClick={() => setAsked("share-all")} disabled={!items.length}>
+        <button type="button" onClick={() => setDialog("share-all")} disabled={!items.length}>
           Share this {folder ? "folder" : "bucket"}
         </button>
         {!folder && (
@@ -83,104 +83,108 @@ export function Folder({ of }: PageProps) {
           </a>
         )}
       </div>
-      <div class="tools">
-        <Field label="Filter by prefix" type="search" value={sought} onInput={setSought} />
-        <label class="tick">
-          <input type="checkbox" checked={hasVersions} onChange={(event) => setVersions(event.currentTarget.checked)} />
+      <div class="toolbar">
+        <Field label="Filter by prefix" type="search" value={filter} onInput={setFilter} />
+        <label class="checkbox">
+          <input
+            type="checkbox"
+            checked={showVersions}
+            onChange={(event) => setShowVersions(event.currentTarget.checked)}
+          />
           Show versions
         </label>
       </div>
       {entries.length > 0 && (
-        <section class="picked" aria-label="Selection">
+        <section class="selection" aria-label="Selection">
           <span role="status">{entries.length} selected</span>
-          {!hasVersions && (
-            <button type="button" onClick={() => setAsked("share")}>
+          {!showVersions && (
+            <button type="button" onClick={() => setDialog("share")}>
               Share
             </button>
           )}
-          {entries.every((entry) => !entry.isFolder && !entry.isMarker) && (
-            <button type="button" onClick={() => void saveAll(bucket, entries)}>
+          {entries.every((entry) => !entry.isFolder && !entry.isDeleteMarker) && (
+            <button type="button" onClick={() => void downloadAll(bucket, entries)}>
               Download
             </button>
           )}
-          <button type="button" class="danger" onClick={() => setAsked("delete")}>
+          <button type="button" class="danger" onClick={() => setDialog("delete")}>
             Delete
           </button>
-          <button type="button" class="plain" onClick={() => setPicked(new Set())}>
+          <button type="button" class="plain" onClick={() => setSelection(new Set())}>
             Clear selection
           </button>
         </section>
       )}
-      <Failure error={pages.error} retry={pages.reload} />
-      {!pages.value && !pages.error && <Waiting />}
+      <ErrorNotice error={pages.error} retry={pages.reload} />
+      {!pages.value && !pages.error && <Loading />}
       {pages.value && !items.length && (
         <p class="empty">
-          {sought
-            ? `No name here starts with “${sought}”.`
+          {filter
+            ? `No name here starts with “${filter}”.`
             : "No files yet. Drop files or folders on this page to upload them."}
         </p>
       )}
       {items.length > 0 && (
-        <div class="scrolls">
+        <div class="scrollable">
           <table>
             <thead>
               <tr>
-                <th class="pick">
+                <th class="select">
                   <input
                     type="checkbox"
                     aria-label="Select all on this page"
-                    checked={isAll}
-                    onChange={() => setPicked(isAll ? new Set() : new Set(items.map(idOf)))}
+                    checked={isAllSelected}
+                    onChange={() => setSelection(isAllSelected ? new Set() : new Set(items.map(entryId)))}
                   />
                 </th>
                 <th scope="col">Name</th>
                 <th scope="col" class="number">
                   Size
                 </th>
-                <th scope="col" class={hasVersions ? "" : "aside"}>
-                  {hasVersions ? "Version date" : "Last modified"}
+                <th scope="col" class={showVersions ? "" : "wide-only"}>
+                  {showVersions ? "Version date" : "Last modified"}
                 </th>
               </tr>
             </thead>
             <tbody>
               {items.map((entry) => (
                 <Row
-                  key={idOf(entry)}
-                  {...{ bucket, folder, entry, hasVersions }}
-                  isPicked={picked.has(idOf(entry))}
-                  onPick={(isPicked) => pick(entry, isPicked)}
+                  key={entryId(entry)}
+                  {...{ bucket, folder, entry, showVersions }}
+                  isSelected={selection.has(entryId(entry))}
+                  onSelect={(isSelected) => select(entry, isSelected)}
                 />
               ))}
             </tbody>
           </table>
         </div>
       )}
-      <Pager pages={pages} size={PAGE} what="this folder" />
-      {asked === "delete" && (
-        <Delete bucket={bucket} entries={entries} done={finished} onClose={() => setAsked(undefined)} />
+      <Pager pages={pages} size={PAGE_SIZE} what="this folder" />
+      {dialog === "delete" && (
+        <DeleteDialog bucket={bucket} entries={entries} onDone={refresh} onClose={() => setDialog(undefined)} />
       )}
-      {asked === "share" && (
-        <Share bucket={bucket} folder={folder} entries={entries} onClose={() => setAsked(undefined)} />
+      {dialog === "share" && (
+        <ShareDialog bucket={bucket} folder={folder} entries={entries} onClose={() => setDialog(undefined)} />
       )}
-      {asked === "share-all" && (
-        <Share
+      {dialog === "share-all" && (
+        <ShareDialog
           bucket={bucket}
           folder={folder}
           entries={[{ key: folder, isFolder: true, bytes: 0 }]}
-          onClose={() => setAsked(undefined)}
+          onClose={() => setDialog(undefined)}
         />
       )}
-      {asked === "folder" && <NewFolder bucket={bucket} folder={folder} onClose={() => setAsked(undefined)} />}
+      {dialog === "folder" && <NewFolder bucket={bucket} folder={folder} onClose={() => setDialog(undefined)} />}
     </DropArea>
   );
 }
 
 /** One after the other: browsers drop downloads that begin at the same moment. */
-async function saveAll(bucket: string, entries: Entry[]): Promise<void> {
+async function downloadAll(bucket: string, entries: Entry[]): Promise<void> {
   for (const { key, version } of entries) {
     const link = document.createElement("a");
     link.href = download(bucket, key, version);
-    link.download = nameOf(key);
+    link.download = baseName(key);
     link.click();
     await new Promise((resolve) => setTimeout(resolve, 400));
   }
@@ -190,25 +194,25 @@ interface RowProps {
   bucket: string;
   folder: string;
   entry: Entry;
-  hasVersions: boolean;
-  isPicked: boolean;
-  onPick: (isPicked: boolean) => void;
+  showVersions: boolean;
+  isSelected: boolean;
+  onSelect: (isSelected: boolean) => void;
 }
 
-function Row({ bucket, folder, entry, hasVersions, isPicked, onPick }: RowProps) {
-  const { key, isFolder, version, isLatest, isMarker } = entry;
+function Row({ bucket, folder, entry, showVersions, isSelected, onSelect }: RowProps) {
+  const { key, isFolder, version, isLatest, isDeleteMarker } = entry;
   const name = key.slice(folder.length) || "(folder marker)";
   const target = isFolder
     ? href("bucket", { bucket, prefix: key })
-    : href("object", { bucket, key, version: isMarker ? undefined : version });
+    : href("object", { bucket, key, version: isDeleteMarker ? undefined : version });
   return (
-    <tr class={isPicked ? "is-picked" : ""}>
-      <td class="pick">
+    <tr class={isSelected ? "is-selected" : ""}>
+      <td class="select">
         <input
           type="checkbox"
           aria-label={`Select ${name}`}
-          checked={isPicked}
-          onChange={(event) => onPick(event.currentTarget.checked)}
+          checked={isSelected}
+          onChange={(event) => onSelect(event.currentTarget.checked)}
         />
       </td>
       <th scope="row" class="key">
@@ -216,13 +220,13 @@ function Row({ bucket, folder, entry, hasVersions, isPicked, onPick }: RowProps)
           {name}
         </a>
       </th>
-      <td class="number">{isFolder || isMarker ? "" : bytes(entry.bytes)}</td>
-      <td class={hasVersions ? "" : "aside"}>
-        {entry.modified && when(entry.modified)} {isMarker && <State kind="warning">deleted</State>}
-        {!isMarker &&
-          hasVersions &&
+      <td class="number">{isFolder || isDeleteMarker ? "" : formatBytes(entry.bytes)}</td>
+      <td class={showVersions ? "" : "wide-only"}>
+        {entry.modified && formatDateTime(entry.modified)} {isDeleteMarker && <Status kind="warning">deleted</Status>}
+        {!isDeleteMarker &&
+          showVersions &&
           !isFolder &&
-          (isLatest ? <State kind="ok">current</State> : <State kind="plain">noncurrent</State>)}
+          (isLatest ? <Status kind="ok">current</Status> : <Status kind="plain">noncurrent</Status>)}
       </td>
     </tr>
   );
@@ -231,69 +235,75 @@ function Row({ bucket, folder, entry, hasVersions, isPicked, onPick }: RowProps)
 function NewFolder({ bucket, folder, onClose }: { bucket: string; folder: string; onClose: () => void }) {
   const [name, setName] = useState("");
   const key = `${folder}${name.replace(/\/+$/, "")}/`;
-  const act = async () => {
+  const onConfirm = async () => {
     await s3({ method: "PUT", bucket, key, headers: { "content-type": "application/x-directory" } });
-    go("bucket", { bucket, prefix: key });
+    navigate("bucket", { bucket, prefix: key });
   };
   return (
-    <Ask title="New folder" verb="Create" act={act} onClose={onClose} isMissing={!name.trim()}>
+    <ConfirmDialog
+      title="New folder"
+      confirmLabel="Create"
+      onConfirm={onConfirm}
+      onClose={onClose}
+      isIncomplete={!name.trim()}
+    >
       <Field label="Name" value={name} onInput={setName} autofocus required />
-    </Ask>
+    </ConfirmDialog>
   );
 }
 
-interface PickerProps {
+interface FilePickerProps {
   label: string;
-  isMain?: boolean;
+  isPrimary?: boolean;
   isFolder?: boolean;
-  onFiles: (files: Chosen[]) => void;
+  onFiles: (files: SelectedFile[]) => void;
 }
 
-function Picker({ label, isMain, isFolder, onFiles }: PickerProps) {
-  const place = useRef<HTMLInputElement>(null);
+function FilePicker({ label, isPrimary, isFolder, onFiles }: FilePickerProps) {
+  const ref = useRef<HTMLInputElement>(null);
   useEffect(() => {
-    if (place.current && isFolder) place.current.webkitdirectory = true;
+    if (ref.current && isFolder) ref.current.webkitdirectory = true;
   }, [isFolder]);
-  const take = () => {
-    onFiles(chosen(place.current?.files ?? null));
-    if (place.current) place.current.value = "";
+  const handleChange = () => {
+    onFiles(selectedFiles(ref.current?.files ?? null));
+    if (ref.current) ref.current.value = "";
   };
   return (
     <>
-      <button type="button" class={isMain ? "main" : ""} onClick={() => place.current?.click()}>
+      <button type="button" class={isPrimary ? "primary" : ""} onClick={() => ref.current?.click()}>
         {label}
       </button>
-      <input ref={place} type="file" multiple hidden aria-label={label} onChange={take} />
+      <input ref={ref} type="file" multiple hidden aria-label={label} onChange={handleChange} />
     </>
   );
 }
 
 function DropArea({
-  place,
+  destination,
   onFiles,
   children,
 }: {
-  place: string;
-  onFiles: (files: Chosen[]) => void;
+  destination: string;
+  onFiles: (files: SelectedFile[]) => void;
   children: preact.ComponentChildren;
 }) {
-  const [isOver, setOver] = useState(false);
-  const over = (event: DragEvent) => {
+  const [isDragging, setDragging] = useState(false);
+  const handleDragOver = (event: DragEvent) => {
     if (!event.dataTransfer?.types.includes("Files")) return;
     event.preventDefault();
-    setOver(true);
+    setDragging(true);
   };
-  const drop = (event: DragEvent) => {
+  const handleDrop = (event: DragEvent) => {
     event.preventDefault();
-    setOver(false);
+    setDragging(false);
     if (event.dataTransfer)
-      void dropped(event.dataTransfer).then(onFiles, () => say("The dropped files could not be read."));
+      void droppedFiles(event.dataTransfer).then(onFiles, () => showToast("The dropped files could not be read."));
   };
   return (
     // biome-ignore lint/a11y/noStaticElementInteractions: dropping is another way to do what the buttons do
-    <div class="drop" onDragOver={over} onDragLeave={() => setOver(false)} onDrop={drop}>
+    <div class="drop" onDragOver={handleDragOver} onDragLeave={() => setDragging(false)} onDrop={handleDrop}>
       {children}
-      {isOver && <p class="over">Drop to upload to {place}</p>}
+      {isDragging && <p class="drop-hint">Drop to upload to {destination}</p>}
     </div>
   );
 }

@@ -1,84 +1,85 @@
 // All nodes, and those that wait to be let in.
 import { useState } from "preact/hooks";
-import { change, type Node } from "../lib/admin.ts";
+import { type Node, updateNode } from "../lib/admin.ts";
+import { formatBytes, pluralize } from "../lib/format.ts";
 import { href } from "../lib/route.ts";
-import { bytes, counted } from "../lib/words.ts";
-import { Ask } from "../ui/dialog.tsx";
-import { Bar, Failure, Field, Heading, Pager, State, say, Waiting } from "../ui/parts.tsx";
+import { ErrorNotice, Field, Heading, Loading, Pager, Status, showToast, UsageBar } from "../ui/components.tsx";
+import { ConfirmDialog } from "../ui/dialog.tsx";
 import { useCluster } from "./overview.tsx";
-import { may, type PageProps } from "./props.ts";
+import { isAllowed, type PageProps } from "./props.ts";
 
 /** More nodes than these are searched, and shown in parts. */
-const SHOWN = 100;
+const PAGE_SIZE = 100;
 
-export const STATES: Record<Node["state"], { kind: "ok" | "warning" | "critical" | "plain"; words: string }> = {
-  up: { kind: "ok", words: "up" },
-  DOWN: { kind: "critical", words: "down" },
-  out: { kind: "critical", words: "out of service" },
-  waiting: { kind: "plain", words: "waiting to be added" },
-  draining: { kind: "warning", words: "draining" },
-  empty: { kind: "plain", words: "empty" },
+export const STATES: Record<Node["state"], { kind: "ok" | "warning" | "critical" | "plain"; label: string }> = {
+  up: { kind: "ok", label: "up" },
+  DOWN: { kind: "critical", label: "down" },
+  out: { kind: "critical", label: "out of service" },
+  waiting: { kind: "plain", label: "waiting to be added" },
+  draining: { kind: "warning", label: "draining" },
+  empty: { kind: "plain", label: "empty" },
 };
 
-export const usedOf = (node: Node): { used: number; capacity: number } => ({
+export const nodeUsage = (node: Node): { used: number; capacity: number } => ({
   used: node.targets.reduce((sum, disk) => sum + (disk.used_bytes ?? 0), 0),
   capacity: node.targets.reduce((sum, disk) => sum + (disk.capacity_bytes ?? 0), 0),
 });
 
 /** The host's part of `tcp:10.0.0.7:9100`. Shared memory is reached by a path instead. */
-export const hostOf = (node: Node): string => {
+export const nodeHosts = (node: Node): string => {
   const names = node.endpoints.map((endpoint) => endpoint.match(/^[a-z]+:(.+):\d+$/)?.[1]);
   return [...new Set(names.filter(Boolean))].join(", ");
 };
 
-export function StateOf({ node }: { node: Node }) {
-  const out = node.targets.filter((disk) => disk.healthy === false).length;
-  const { kind, words } = STATES[node.state];
-  if (node.state === "up" && node.suspected) return <State kind="warning">slow to respond</State>;
-  if (node.state === "up" && out) return <State kind="warning">up, {counted(out, "disk")} out of service</State>;
-  return <State kind={kind}>{words}</State>;
+export function NodeStatus({ node }: { node: Node }) {
+  const failedCount = node.targets.filter((disk) => disk.healthy === false).length;
+  const { kind, label } = STATES[node.state];
+  if (node.state === "up" && node.suspected) return <Status kind="warning">slow to respond</Status>;
+  if (node.state === "up" && failedCount)
+    return <Status kind="warning">up, {pluralize(failedCount, "disk")} out of service</Status>;
+  return <Status kind={kind}>{label}</Status>;
 }
 
 export function Hosts({ me }: PageProps) {
   const { value, error, reload } = useCluster();
-  const [asked, setAsked] = useState(false);
-  const [sought, setSought] = useState("");
+  const [isConfirming, setConfirming] = useState(false);
+  const [filter, setFilter] = useState("");
   const [page, setPage] = useState(0);
-  if (!value) return error ? <Failure error={error} retry={reload} /> : <Waiting what="Loading cluster status" />;
+  if (!value) return error ? <ErrorNotice error={error} retry={reload} /> : <Loading what="Loading cluster status" />;
   const matches = (node: Node) =>
-    `${node.id} ${hostOf(node)} ${node.rack} ${STATES[node.state].words}`.includes(sought);
-  const found = value.nodes.filter(matches);
-  const items = found.slice(page * SHOWN, (page + 1) * SHOWN);
-  const letIn = async () => {
-    for (const id of value.waiting) say(await change(id, "add"));
+    `${node.id} ${nodeHosts(node)} ${node.rack} ${STATES[node.state].label}`.includes(filter);
+  const matching = value.nodes.filter(matches);
+  const items = matching.slice(page * PAGE_SIZE, (page + 1) * PAGE_SIZE);
+  const addWaiting = async () => {
+    for (const id of value.waiting) showToast(await updateNode(id, "add"));
     reload();
   };
   const pages = {
     items,
     page,
-    next: (page + 1) * SHOWN < found.length ? () => setPage(page + 1) : undefined,
+    next: (page + 1) * PAGE_SIZE < matching.length ? () => setPage(page + 1) : undefined,
     previous: page > 0 ? () => setPage(page - 1) : undefined,
   };
   return (
     <>
       <Heading>Hosts and disks</Heading>
-      {Boolean(error) && <Failure error={error} />}
+      {Boolean(error) && <ErrorNotice error={error} />}
       {value.waiting.length > 0 && (
         <div class="notice">
           <p>
-            New disks on {counted(value.waiting.length, "node")} ({value.waiting.join(", ")}) are waiting to be added.
+            New disks on {pluralize(value.waiting.length, "node")} ({value.waiting.join(", ")}) are waiting to be added.
           </p>
-          {may(me, "tenfour:UpdateCluster") && (
-            <button type="button" class="main" onClick={() => setAsked(true)}>
+          {isAllowed(me, "tenfour:UpdateCluster") && (
+            <button type="button" class="primary" onClick={() => setConfirming(true)}>
               Add disks
             </button>
           )}
         </div>
       )}
-      {value.nodes.length > SHOWN / 4 && (
-        <Field label="Filter by id, address, rack or state" type="search" value={sought} onInput={setSought} />
+      {value.nodes.length > PAGE_SIZE / 4 && (
+        <Field label="Filter by id, address, rack or state" type="search" value={filter} onInput={setFilter} />
       )}
-      <div class="scrolls">
+      <div class="scrollable">
         <table>
           <thead>
             <tr>
@@ -86,10 +87,10 @@ export function Hosts({ me }: PageProps) {
               <th scope="col">State</th>
               <th scope="col">Disks</th>
               <th scope="col">Used</th>
-              <th scope="col" class="aside">
+              <th scope="col" class="wide-only">
                 Address
               </th>
-              <th scope="col" class="aside">
+              <th scope="col" class="wide-only">
                 Rack
               </th>
             </tr>
@@ -103,7 +104,7 @@ export function Hosts({ me }: PageProps) {
       </div>
       <Pager
         pages={{ ...pages, value: undefined, error: undefined, isLoading: false, reload }}
-        size={SHOWN}
+        size={PAGE_SIZE}
         what="nodes"
       />
       <details class="more">
@@ -119,41 +120,46 @@ export function Hosts({ me }: PageProps) {
           <li>When all new hosts have appeared, add them together so that data moves only once.</li>
         </ol>
       </details>
-      {asked && (
-        <Ask title="Add the new disks?" verb="Add disks" act={letIn} onClose={() => setAsked(false)}>
+      {isConfirming && (
+        <ConfirmDialog
+          title="Add the new disks?"
+          confirmLabel="Add disks"
+          onConfirm={addWaiting}
+          onClose={() => setConfirming(false)}
+        >
           <p>
             Some data is rebalanced onto the new disks of {value.waiting.map((id) => `node ${id}`).join(", ")}, at the
             configured rate. Clients are not affected. The overview shows the time left.
           </p>
-        </Ask>
+        </ConfirmDialog>
       )}
     </>
   );
 }
 
 function Row({ node }: { node: Node }) {
-  const { used, capacity } = usedOf(node);
+  const { used, capacity } = nodeUsage(node);
   const percent = capacity ? (used / capacity) * 100 : 0;
   // A lost disk that its node no longer reports has been replaced or removed.
   const disks = node.targets.filter((disk) => disk.state !== "lost" || disk.healthy !== null);
-  const good = disks.filter((disk) => disk.healthy !== false && node.state !== "DOWN").length;
+  const healthyCount = disks.filter((disk) => disk.healthy !== false && node.state !== "DOWN").length;
   return (
     <tr>
-      <th scope="row" class="short">
+      <th scope="row" class="nowrap">
         <a href={href("host", { id: String(node.id) })}>Node {node.id}</a>
       </th>
       <td>
-        <StateOf node={node} />
+        <NodeStatus node={node} />
       </td>
-      <td class="short">
-        {good} of {disks.length}
+      <td class="nowrap">
+        {healthyCount} of {disks.length}
       </td>
       <td>
-        <Bar percent={percent} label={`${bytes(used)} of ${bytes(capacity)}`} />{" "}
+        <UsageBar percent={percent} label={`${formatBytes(used)} of ${formatBytes(capacity)}`} />{" "}
         <span class="small">{percent.toFixed(0)}%</span>
       </td>
-      <td class="aside">{hostOf(node)}</td>
-      <td class="aside">{node.rack}</td>
+      <td class="wide-only">{nodeHosts(node)}</td>
+      <td class="wide-only">{node.rack}</td>
     </tr>
   );
 }

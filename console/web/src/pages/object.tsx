@@ -1,91 +1,91 @@
 // An object: what it is, what is in it, and its versions.
 import { useState } from "preact/hooks";
-import { ownLink } from "../lib/call.ts";
-import { Refusal } from "../lib/refusal.ts";
+import { ApiError } from "../lib/errors.ts";
+import { baseName, formatBytes, formatDateTime } from "../lib/format.ts";
+import { sameOriginLink } from "../lib/request.ts";
 import { restore } from "../lib/restore.ts";
-import { go, href } from "../lib/route.ts";
-import { about, type Entry, remove, setTags, tags, versions } from "../lib/s3.ts";
+import { href, navigate } from "../lib/route.ts";
+import { deleteObjects, type Entry, getTags, headObject, putTags, versions } from "../lib/s3.ts";
 import { versioning } from "../lib/settings.ts";
-import { bytes, nameOf, when } from "../lib/words.ts";
-import { Ask } from "../ui/dialog.tsx";
+import { ErrorNotice, Heading, Loading, Status, showToast } from "../ui/components.tsx";
+import { ConfirmDialog } from "../ui/dialog.tsx";
 import { useLoad } from "../ui/load.ts";
-import { Failure, Heading, State, say, Waiting } from "../ui/parts.tsx";
-import { Delete } from "./delete.tsx";
-import { Path } from "./path.tsx";
+import { Breadcrumbs } from "./breadcrumbs.tsx";
+import { DeleteDialog } from "./delete.tsx";
 import { Preview } from "./preview.tsx";
 import type { PageProps } from "./props.ts";
-import { Share } from "./share.tsx";
+import { ShareDialog } from "./share.tsx";
 import { Tags } from "./tags.tsx";
 
 /** So that the browser saves it under its name, whatever it is. */
 export function download(bucket: string, key: string, version?: string): string {
-  const name = encodeURIComponent(nameOf(key)).replaceAll("'", "%27");
+  const name = encodeURIComponent(baseName(key)).replaceAll("'", "%27");
   const query = { versionId: version, "response-content-disposition": `attachment; filename*=UTF-8''${name}` };
-  return ownLink({ bucket, key, query });
+  return sameOriginLink({ bucket, key, query });
 }
 
-export function ObjectPage({ of }: PageProps) {
-  const bucket = of.bucket ?? "";
-  const key = of.key ?? "";
-  const version = of.version;
-  const known = useLoad(() => about(bucket, key, version), ["about", bucket, key, version]);
+export function ObjectPage({ params }: PageProps) {
+  const bucket = params.bucket ?? "";
+  const key = params.key ?? "";
+  const version = params.version;
+  const info = useLoad(() => headObject(bucket, key, version), ["about", bucket, key, version]);
   const folder = key.slice(0, key.lastIndexOf("/") + 1);
-  const [asked, setAsked] = useState<"delete" | "share">();
-  const isGone = known.error instanceof Refusal && known.error.status === 404;
-  const entry: Entry = { key, isFolder: false, bytes: known.value?.bytes ?? 0, version };
+  const [pending, setPending] = useState<"delete" | "share">();
+  const isNotFound = info.error instanceof ApiError && info.error.status === 404;
+  const entry: Entry = { key, isFolder: false, bytes: info.value?.bytes ?? 0, version };
   // An address is signed when it is used: one that was made with the page may have ended.
   const save = (event: { currentTarget: HTMLAnchorElement }) => {
     event.currentTarget.href = download(bucket, key, version);
   };
   return (
     <>
-      <Path bucket={bucket} inside={folder} />
-      <Heading>{nameOf(key)}</Heading>
-      {known.isLoading && !known.value && <Waiting />}
-      {isGone ? (
+      <Breadcrumbs bucket={bucket} parent={folder} />
+      <Heading>{baseName(key)}</Heading>
+      {info.isLoading && !info.value && <Loading />}
+      {isNotFound ? (
         <p class="notice">This file was deleted or does not exist.</p>
       ) : (
-        <Failure error={known.error} retry={known.reload} />
+        <ErrorNotice error={info.error} retry={info.reload} />
       )}
-      {known.value && (
+      {info.value && (
         <>
-          <p class="facts">
-            <span>{bytes(known.value.bytes)}</span>
-            <span>{known.value.type || "no content type"}</span>
-            <span>modified {when(new Date(known.value.modified))}</span>
-            {version && <State kind="plain">version {version}</State>}
+          <p class="summary">
+            <span>{formatBytes(info.value.bytes)}</span>
+            <span>{info.value.type || "no content type"}</span>
+            <span>modified {formatDateTime(new Date(info.value.modified))}</span>
+            {version && <Status kind="plain">version {version}</Status>}
           </p>
-          <div class="tools">
-            <a class="button main" href={href("object", { bucket, key })} download={nameOf(key)} onClick={save}>
+          <div class="toolbar">
+            <a class="button primary" href={href("object", { bucket, key })} download={baseName(key)} onClick={save}>
               Download
             </a>
-            <button type="button" onClick={() => setAsked("share")}>
+            <button type="button" onClick={() => setPending("share")}>
               Share
             </button>
-            <button type="button" class="danger" onClick={() => setAsked("delete")}>
+            <button type="button" class="danger" onClick={() => setPending("delete")}>
               Delete
             </button>
           </div>
-          <Preview bucket={bucket} objectKey={key} version={version} about={known.value} />
+          <Preview bucket={bucket} objectKey={key} version={version} about={info.value} />
         </>
       )}
-      <Versions bucket={bucket} objectKey={key} shown={version} reload={known.reload} />
-      {known.value && (
+      <Versions bucket={bucket} objectKey={key} selectedVersion={version} reload={info.reload} />
+      {info.value && (
         <>
           <Tags
-            load={() => tags(bucket, key, version)}
-            save={(all) => setTags(bucket, key, all, version)}
-            of={JSON.stringify([bucket, key, version])}
-            most={10}
+            load={() => getTags(bucket, key, version)}
+            save={(all) => putTags(bucket, key, all, version)}
+            cacheKey={JSON.stringify([bucket, key, version])}
+            limit={10}
           />
           <details class="more">
             <summary>Details</summary>
             <dl class="list">
               {[
                 ["Key", `${bucket}/${key}`],
-                ["ETag", known.value.etag],
-                ["Version", known.value.version],
-                ...known.value.more,
+                ["ETag", info.value.etag],
+                ["Version", info.value.version],
+                ...info.value.headers,
               ]
                 .filter(([, value]) => value)
                 .map(([name, value]) => (
@@ -98,15 +98,15 @@ export function ObjectPage({ of }: PageProps) {
           </details>
         </>
       )}
-      {asked === "share" && (
-        <Share {...{ bucket, folder, version }} entries={[entry]} onClose={() => setAsked(undefined)} />
+      {pending === "share" && (
+        <ShareDialog {...{ bucket, folder, version }} entries={[entry]} onClose={() => setPending(undefined)} />
       )}
-      {asked === "delete" && (
-        <Delete
+      {pending === "delete" && (
+        <DeleteDialog
           bucket={bucket}
           entries={[entry]}
-          done={() => go("bucket", { bucket, prefix: folder })}
-          onClose={() => setAsked(undefined)}
+          onDone={() => navigate("bucket", { bucket, prefix: folder })}
+          onClose={() => setPending(undefined)}
         />
       )}
     </>
@@ -116,34 +116,34 @@ export function ObjectPage({ of }: PageProps) {
 interface VersionsProps {
   bucket: string;
   objectKey: string;
-  shown: string | undefined;
+  selectedVersion: string | undefined;
   reload: () => void;
 }
 
-function Versions({ bucket, objectKey: key, shown, reload }: VersionsProps) {
-  const [asked, setAsked] = useState<Entry>();
-  const found = useLoad(async () => {
-    const { items } = await versions({ bucket, prefix: key, isDeep: true, most: 100 });
+function Versions({ bucket, objectKey: key, selectedVersion, reload }: VersionsProps) {
+  const [pending, setPending] = useState<Entry>();
+  const history = useLoad(async () => {
+    const { items } = await versions({ bucket, prefix: key, recursive: true, limit: 100 });
     return items.filter((entry) => entry.key === key);
   }, ["versions", bucket, key]);
-  const status = useLoad(() => versioning(bucket), ["versioning", bucket, asked?.version]);
+  const status = useLoad(() => versioning(bucket), ["versioning", bucket, pending?.version]);
   // A bucket without versions has one of each file, which is called “null”.
-  if (!found.value || (found.value.length < 2 && !found.value[0]?.isMarker)) return null;
-  const mayReplaceNull = !asked?.isMarker && !status.isLoading && status.value !== "Enabled";
-  const act = async () => {
-    if (!asked?.version) return;
+  if (!history.value || (history.value.length < 2 && !history.value[0]?.isDeleteMarker)) return null;
+  const mayReplaceNull = !pending?.isDeleteMarker && !status.isLoading && status.value !== "Enabled";
+  const onConfirm = async () => {
+    if (!pending?.version) return;
     let hasAcl = true;
-    if (asked.isMarker) await remove(bucket, [asked]);
-    else ({ hasAcl } = await restore(bucket, key, asked.version));
-    say(hasAcl ? "Version restored." : "Version restored as private: its ACL could not be restored.");
-    found.reload();
+    if (pending.isDeleteMarker) await deleteObjects(bucket, [pending]);
+    else ({ hasAcl } = await restore(bucket, key, pending.version));
+    showToast(hasAcl ? "Version restored." : "Version restored as private: its ACL could not be restored.");
+    history.reload();
     reload();
-    go("object", { bucket, key });
+    navigate("object", { bucket, key });
   };
   return (
     <section aria-labelledby="versions">
       <h2 id="versions">Versions</h2>
-      <div class="scrolls">
+      <div class="scrollable">
         <table>
           <thead>
             <tr>
@@ -153,34 +153,36 @@ function Versions({ bucket, objectKey: key, shown, reload }: VersionsProps) {
                 Size
               </th>
               <th scope="col">
-                <span class="heard">Actions</span>
+                <span class="sr-only">Actions</span>
               </th>
             </tr>
           </thead>
           <tbody>
-            {found.value.map((entry) => (
-              <tr key={entry.version} class={entry.version === shown ? "is-picked" : ""}>
+            {history.value.map((entry) => (
+              <tr key={entry.version} class={entry.version === selectedVersion ? "is-selected" : ""}>
                 <th scope="row">
-                  {entry.isMarker ? (
-                    when(entry.modified)
+                  {entry.isDeleteMarker ? (
+                    formatDateTime(entry.modified)
                   ) : (
-                    <a href={href("object", { bucket, key, version: entry.version })}>{when(entry.modified)}</a>
+                    <a href={href("object", { bucket, key, version: entry.version })}>
+                      {formatDateTime(entry.modified)}
+                    </a>
                   )}
                 </th>
                 <td>
-                  {entry.isMarker ? (
-                    <State kind="warning">deleted</State>
+                  {entry.isDeleteMarker ? (
+                    <Status kind="warning">deleted</Status>
                   ) : entry.isLatest ? (
-                    <State kind="ok">current</State>
+                    <Status kind="ok">current</Status>
                   ) : (
-                    <State kind="plain">noncurrent</State>
+                    <Status kind="plain">noncurrent</Status>
                   )}
                 </td>
-                <td class="number">{entry.isMarker ? "" : bytes(entry.bytes)}</td>
+                <td class="number">{entry.isDeleteMarker ? "" : formatBytes(entry.bytes)}</td>
                 <td class="number">
-                  {(entry.isMarker ? entry.isLatest : !entry.isLatest) && (
-                    <button type="button" onClick={() => setAsked(entry)}>
-                      {entry.isMarker ? "Undelete" : "Restore"}
+                  {(entry.isDeleteMarker ? entry.isLatest : !entry.isLatest) && (
+                    <button type="button" onClick={() => setPending(entry)}>
+                      {entry.isDeleteMarker ? "Undelete" : "Restore"}
                     </button>
                   )}
                 </td>
@@ -189,19 +191,19 @@ function Versions({ bucket, objectKey: key, shown, reload }: VersionsProps) {
           </tbody>
         </table>
       </div>
-      {asked && (
-        <Ask
-          title={asked.isMarker ? "Undelete this file?" : "Restore this version?"}
-          verb={asked.isMarker ? "Undelete" : "Restore"}
+      {pending && (
+        <ConfirmDialog
+          title={pending.isDeleteMarker ? "Undelete this file?" : "Restore this version?"}
+          confirmLabel={pending.isDeleteMarker ? "Undelete" : "Restore"}
           isDangerous={mayReplaceNull}
-          isMissing={status.isLoading}
-          act={act}
-          onClose={() => setAsked(undefined)}
+          isIncomplete={status.isLoading}
+          onConfirm={onConfirm}
+          onClose={() => setPending(undefined)}
         >
           <p>
-            {asked.isMarker
+            {pending.isDeleteMarker
               ? "This removes the delete marker, so the previous version becomes current again."
-              : `A copy of the version from ${when(asked.modified)} becomes the current one, with its encryption, storage class, ACL, tags and metadata.`}
+              : `A copy of the version from ${formatDateTime(pending.modified)} becomes the current one, with its encryption, storage class, ACL, tags and metadata.`}
           </p>
           {mayReplaceNull && (
             <p class="notice">
@@ -209,7 +211,7 @@ function Versions({ bucket, objectKey: key, shown, reload }: VersionsProps) {
               replaces the version with the id “null”, if there is one. That may be the current version.
             </p>
           )}
-        </Ask>
+        </ConfirmDialog>
       )}
     </section>
   );

@@ -1,75 +1,75 @@
 // How the cluster fares: what is wrong first, and what may be done about it.
 import type { ComponentChildren } from "preact";
-import { type Cluster, cluster, type Node } from "../lib/admin.ts";
+import { type Cluster, getCluster, type Node } from "../lib/admin.ts";
+import { formatBytes, formatCount, formatDuration, pluralize } from "../lib/format.ts";
 import { href } from "../lib/route.ts";
-import { bytes, count, counted, duration } from "../lib/words.ts";
+import { ErrorNotice, Heading, Loading, Status, UsageBar } from "../ui/components.tsx";
 import { type Loaded, useLoad } from "../ui/load.ts";
-import { Bar, Failure, Heading, State, Waiting } from "../ui/parts.tsx";
-import { TrafficPart } from "./traffic.tsx";
+import { TrafficSection } from "./traffic.tsx";
 
-const EVERY_MS = 3000;
+const POLL_INTERVAL_MS = 3000;
 
-export const useCluster = (): Loaded<Cluster> => useLoad(cluster, ["cluster"], EVERY_MS);
+export const useCluster = (): Loaded<Cluster> => useLoad(getCluster, ["cluster"], POLL_INTERVAL_MS);
 
-const WORDS = { ok: "Healthy", warning: "Warning", critical: "Critical" };
+const HEALTH_LABELS = { ok: "Healthy", warning: "Warning", critical: "Critical" };
 
 export function Overview() {
   const { value, error, reload } = useCluster();
   return (
     <>
-      {!value && !error && <Waiting what="Loading cluster status" />}
-      {Boolean(error) && <Failure error={error} retry={reload} />}
-      {value && <Report of={value} />}
-      <TrafficPart />
+      {!value && !error && <Loading what="Loading cluster status" />}
+      {Boolean(error) && <ErrorNotice error={error} retry={reload} />}
+      {value && <Report cluster={value} />}
+      <TrafficSection />
     </>
   );
 }
 
-function Report({ of }: { of: Cluster }) {
-  const { state, sentence } = of.health;
+function Report({ cluster }: { cluster: Cluster }) {
+  const { state, sentence } = cluster.health;
   return (
     <>
       <section class={`health ${state}`} aria-live="polite">
-        <State kind={state}>{WORDS[state]}</State>
+        <Status kind={state}>{HEALTH_LABELS[state]}</Status>
         <Heading>{sentence}</Heading>
       </section>
-      <Troubles of={of} />
-      <dl class="figures">
-        <Repair of={of} />
-        <MayBeLost of={of} />
-        <Room of={of} />
-        <Moves of={of} />
+      <Problems cluster={cluster} />
+      <dl class="stats">
+        <Repair cluster={cluster} />
+        <FailureTolerance cluster={cluster} />
+        <FreeCapacity cluster={cluster} />
+        <Rebalancing cluster={cluster} />
       </dl>
     </>
   );
 }
 
 /** How long a node has been silent, and what follows. */
-function silence(node: Node): string {
+function describeOutage(node: Node): string {
   if (node.state === "out") return "is out of service. Its data is being rebuilt on the other nodes.";
   const seconds = (node.silent_ms ?? 0) / 1000;
-  const silent = seconds > 0 ? `has not responded for ${duration(seconds)}` : "is not responding";
-  return `${silent}. If it stays down for ten minutes (node_out_after_ms), its data is rebuilt on the other nodes.`;
+  const summary = seconds > 0 ? `has not responded for ${formatDuration(seconds)}` : "is not responding";
+  return `${summary}. If it stays down for ten minutes (node_out_after_ms), its data is rebuilt on the other nodes.`;
 }
 
 /** Notes about what is listed here with what to do about it. */
-const LISTED = /^(disk (is )?out of service|new disks (are )?wait)/i;
+const DUPLICATE_NOTES = /^(disk (is )?out of service|new disks (are )?wait)/i;
 
-function Troubles({ of }: { of: Cluster }) {
-  const silent = of.nodes.filter((node) => node.state === "DOWN" || node.state === "out");
-  const disks = of.nodes
-    .filter((node) => !silent.includes(node))
+function Problems({ cluster }: { cluster: Cluster }) {
+  const downNodes = cluster.nodes.filter((node) => node.state === "DOWN" || node.state === "out");
+  const disks = cluster.nodes
+    .filter((node) => !downNodes.includes(node))
     .flatMap((node) => node.targets.filter((disk) => disk.healthy === false).map((disk) => ({ node, disk })));
-  const notes = of.health.notes.filter((note) => !LISTED.test(note));
-  if (silent.length + disks.length + notes.length + of.waiting.length === 0) return null;
+  const notes = cluster.health.notes.filter((note) => !DUPLICATE_NOTES.test(note));
+  if (downNodes.length + disks.length + notes.length + cluster.waiting.length === 0) return null;
   return (
-    <section aria-labelledby="troubles">
-      <h2 id="troubles">Problems</h2>
-      <ul class="troubles">
-        {silent.map((node) => (
+    <section aria-labelledby="problems">
+      <h2 id="problems">Problems</h2>
+      <ul class="problems">
+        {downNodes.map((node) => (
           <li key={`node-${node.id}`}>
             <p>
-              <strong>Node {node.id}</strong> {silence(node)}
+              <strong>Node {node.id}</strong> {describeOutage(node)}
             </p>
             <a class="button" href={href("host", { id: String(node.id) })}>
               Troubleshoot
@@ -90,10 +90,10 @@ function Troubles({ of }: { of: Cluster }) {
             </a>
           </li>
         ))}
-        {of.waiting.length > 0 && (
+        {cluster.waiting.length > 0 && (
           <li>
             <p>
-              <strong>New disks</strong> on {counted(of.waiting.length, "node")} are waiting to be added.
+              <strong>New disks</strong> on {pluralize(cluster.waiting.length, "node")} are waiting to be added.
             </p>
             <a class="button" href={href("hosts")}>
               Add disks
@@ -110,70 +110,74 @@ function Troubles({ of }: { of: Cluster }) {
   );
 }
 
-function Figure({ name, main, children }: { name: string; main: string; children?: ComponentChildren }) {
+function Stat({ name, value, children }: { name: string; value: string; children?: ComponentChildren }) {
   return (
     <div>
       <dt>{name}</dt>
       <dd>
-        <strong>{main}</strong>
+        <strong>{value}</strong>
         {children}
       </dd>
     </div>
   );
 }
 
-function Repair({ of: { repair } }: { of: Cluster }) {
-  if (repair.shards_left === 0) return <Figure name="Repair" main="Nothing to rebuild" />;
-  const left = repair.seconds_left;
+function Repair({ cluster: { repair } }: { cluster: Cluster }) {
+  if (repair.shards_left === 0) return <Stat name="Repair" value="Nothing to rebuild" />;
+  const secondsLeft = repair.seconds_left;
   return (
-    <Figure name="Repair" main={left ? `${duration(left)} left` : "Estimating time left"}>
+    <Stat name="Repair" value={secondsLeft ? `${formatDuration(secondsLeft)} left` : "Estimating time left"}>
       <p>
-        {counted(repair.shards_left, "shard")} to rebuild, at {bytes(repair.bytes_per_second)}/s.
+        {pluralize(repair.shards_left, "shard")} to rebuild, at {formatBytes(repair.bytes_per_second)}/s.
       </p>
-    </Figure>
+    </Stat>
   );
 }
 
-function MayBeLost({ of }: { of: Cluster }) {
-  const { nodes_that_may_be_lost: nodes, disks_that_may_be_lost: disks } = of;
-  const replicas = of.metadata_replicas_that_may_be_lost;
-  const main =
+function FailureTolerance({ cluster }: { cluster: Cluster }) {
+  const { nodes_that_may_be_lost: nodes, disks_that_may_be_lost: disks } = cluster;
+  const replicas = cluster.metadata_replicas_that_may_be_lost;
+  const value =
     nodes === null || disks === null
       ? "None: objects are unreadable"
-      : `${counted(nodes, "more node")} or ${counted(disks, "disk")}`;
+      : `${pluralize(nodes, "more node")} or ${pluralize(disks, "disk")}`;
   return (
-    <Figure name="Failure tolerance" main={main}>
+    <Stat name="Failure tolerance" value={value}>
       <p>
-        {of.stripes_unreadable > 0 && `${counted(of.stripes_unreadable, "stripe")} cannot be read. `}
-        {`${replicas ? counted(replicas, "metadata replica") : "No metadata replica"}. `}
-        {!of.stripes_counted_all && "Not all objects were checked, so the actual tolerance may be lower."}
+        {cluster.stripes_unreadable > 0 && `${pluralize(cluster.stripes_unreadable, "stripe")} cannot be read. `}
+        {`${replicas ? pluralize(replicas, "metadata replica") : "No metadata replica"}. `}
+        {!cluster.stripes_counted_all && "Not all objects were checked, so the actual tolerance may be lower."}
       </p>
-    </Figure>
+    </Stat>
   );
 }
 
-function Room({ of: { space } }: { of: Cluster }) {
+function FreeCapacity({ cluster: { space } }: { cluster: Cluster }) {
   const percent = space.capacity_bytes ? (space.used_bytes / space.capacity_bytes) * 100 : 0;
   return (
-    <Figure name="Free capacity" main={bytes(space.object_bytes_left)}>
-      <Bar percent={percent} label={`${percent.toFixed(0)}% of disk capacity used`} />
+    <Stat name="Free capacity" value={formatBytes(space.object_bytes_left)}>
+      <UsageBar percent={percent} label={`${percent.toFixed(0)}% of disk capacity used`} />
       <p>
-        {bytes(space.used_bytes)} of {bytes(space.capacity_bytes)} used, including parity.
+        {formatBytes(space.used_bytes)} of {formatBytes(space.capacity_bytes)} used, including parity.
       </p>
-    </Figure>
+    </Stat>
   );
 }
 
-function Moves({ of: { rebalancing } }: { of: Cluster }) {
+function Rebalancing({ cluster: { rebalancing } }: { cluster: Cluster }) {
   const slots = rebalancing.slots_moving + rebalancing.slots_waiting;
-  if (!slots) return <Figure name="Rebalancing" main="Nothing to move" />;
-  const left = rebalancing.seconds_left;
-  const main = rebalancing.paused ? "Paused" : left ? `${duration(left)} left` : "Estimating time left";
+  if (!slots) return <Stat name="Rebalancing" value="Nothing to move" />;
+  const secondsLeft = rebalancing.seconds_left;
+  const value = rebalancing.paused
+    ? "Paused"
+    : secondsLeft
+      ? `${formatDuration(secondsLeft)} left`
+      : "Estimating time left";
   return (
-    <Figure name="Rebalancing" main={main}>
+    <Stat name="Rebalancing" value={value}>
       <p>
-        {bytes(rebalancing.bytes_left)} to move in {count(slots)} shard slots. Objects remain readable.
+        {formatBytes(rebalancing.bytes_left)} to move in {formatCount(slots)} shard slots. Objects remain readable.
       </p>
-    </Figure>
+    </Stat>
   );
 }

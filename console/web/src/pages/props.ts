@@ -2,8 +2,8 @@
 import type { Whoami } from "../lib/admin.ts";
 
 export interface PageProps {
-  of: Record<string, string>;
+  params: Record<string, string>;
   me: Whoami;
 }
 
-export const may = (me: Whoami, action: string): boolean => me.root || me.may.includes(action);
+export const isAllowed = (me: Whoami, action: string): boolean => me.root || me.may.includes(action);

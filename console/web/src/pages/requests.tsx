@@ -1,57 +1,61 @@
 // Who did what: the newest requests that this gateway remembers.
 import { Fragment } from "preact";
 import { useState } from "preact/hooks";
-import { audit, type Line } from "../lib/admin.ts";
-import { bytes, clock, latency, when } from "../lib/words.ts";
+import { type AuditEntry, getAuditLog } from "../lib/admin.ts";
+import { formatBytes, formatDateTime, formatLatency, formatTime } from "../lib/format.ts";
+import { ErrorNotice, Field, Heading, Loading, Status } from "../ui/components.tsx";
 import { useLoad } from "../ui/load.ts";
-import { Failure, Field, Heading, State, Waiting } from "../ui/parts.tsx";
 
-const EVERY_MS = 3000;
+const POLL_INTERVAL_MS = 3000;
 
-const whoOf = (line: Line): string =>
-  line.principal?.replace(/^arn:aws:[a-z]+::\d+:/, "") ?? line.access_key ?? "anonymous";
-const whatOf = (line: Line): string => line.action ?? line.method ?? "";
-const idOf = (line: Line): string => `${line.request_id}/${line.entry ?? 0}`;
-const whereOf = (line: Line): string => line.resource?.replace(/^arn:aws:s3:::/, "") ?? line.path ?? "";
+const principalOf = (entry: AuditEntry): string =>
+  entry.principal?.replace(/^arn:aws:[a-z]+::\d+:/, "") ?? entry.access_key ?? "anonymous";
+const actionOf = (entry: AuditEntry): string => entry.action ?? entry.method ?? "";
+const idOf = (entry: AuditEntry): string => `${entry.request_id}/${entry.entry ?? 0}`;
+const resourceOf = (entry: AuditEntry): string => entry.resource?.replace(/^arn:aws:s3:::/, "") ?? entry.path ?? "";
 
 export function Requests() {
-  const [sought, setSought] = useState("");
-  const [isHeld, setHeld] = useState(false);
-  const [isFailed, setFailed] = useState(false);
-  const [open, setOpen] = useState<string>();
-  const { value, error, reload } = useLoad(audit, ["audit"], isHeld || open ? 0 : EVERY_MS);
-  const isWanted = (line: Line) =>
-    (!isFailed || (line.status ?? 500) >= 400) &&
-    `${whoOf(line)} ${line.access_key} ${whatOf(line)} ${whereOf(line)} ${line.source} ${line.error} ${line.request_id}`
+  const [filter, setFilter] = useState("");
+  const [isPaused, setPaused] = useState(false);
+  const [errorsOnly, setErrorsOnly] = useState(false);
+  const [expandedId, setExpandedId] = useState<string>();
+  const { value, error, reload } = useLoad(getAuditLog, ["audit"], isPaused || expandedId ? 0 : POLL_INTERVAL_MS);
+  const matches = (entry: AuditEntry) =>
+    (!errorsOnly || (entry.status ?? 500) >= 400) &&
+    `${principalOf(entry)} ${entry.access_key} ${actionOf(entry)} ${resourceOf(entry)} ${entry.source} ${entry.error} ${entry.request_id}`
       .toLowerCase()
-      .includes(sought.toLowerCase());
-  const found = value?.filter(isWanted) ?? [];
+      .includes(filter.toLowerCase());
+  const entries = value?.filter(matches) ?? [];
   return (
     <>
       <Heading>Recent requests</Heading>
-      <p class="quiet">This gateway's latest requests, newest first. The audit log on its host has the full history.</p>
-      <div class="tools">
+      <p class="muted">This gateway's latest requests, newest first. The audit log on its host has the full history.</p>
+      <div class="toolbar">
         <Field
           label="Filter"
           placeholder="user, bucket, key, address, request id"
           type="search"
-          value={sought}
-          onInput={setSought}
+          value={filter}
+          onInput={setFilter}
         />
-        <label class="tick">
-          <input type="checkbox" checked={isFailed} onChange={(event) => setFailed(event.currentTarget.checked)} />
+        <label class="checkbox">
+          <input
+            type="checkbox"
+            checked={errorsOnly}
+            onChange={(event) => setErrorsOnly(event.currentTarget.checked)}
+          />
           Errors only
         </label>
-        <label class="tick">
-          <input type="checkbox" checked={isHeld} onChange={(event) => setHeld(event.currentTarget.checked)} />
+        <label class="checkbox">
+          <input type="checkbox" checked={isPaused} onChange={(event) => setPaused(event.currentTarget.checked)} />
           Pause updates
         </label>
       </div>
-      <Failure error={error} retry={reload} />
-      {!value && !error && <Waiting />}
-      {value && !found.length && <p>No matching requests.</p>}
-      {found.length > 0 && (
-        <div class="scrolls">
+      <ErrorNotice error={error} retry={reload} />
+      {!value && !error && <Loading />}
+      {value && !entries.length && <p>No matching requests.</p>}
+      {entries.length > 0 && (
+        <div class="scrollable">
           <table>
             <thead>
               <tr>
@@ -60,37 +64,37 @@ export function Requests() {
                 <th scope="col">Action</th>
                 <th scope="col">Resource</th>
                 <th scope="col">Status</th>
-                <th scope="col" class="number aside">
+                <th scope="col" class="number wide-only">
                   Duration
                 </th>
               </tr>
             </thead>
             <tbody>
-              {found.map((line) => (
-                <Fragment key={idOf(line)}>
+              {entries.map((entry) => (
+                <Fragment key={idOf(entry)}>
                   <tr>
                     <td>
                       <button
                         type="button"
                         class="link"
-                        aria-expanded={open === idOf(line)}
-                        onClick={() => setOpen(open === idOf(line) ? undefined : idOf(line))}
+                        aria-expanded={expandedId === idOf(entry)}
+                        onClick={() => setExpandedId(expandedId === idOf(entry) ? undefined : idOf(entry))}
                       >
-                        {clock(new Date(line.time))}
+                        {formatTime(new Date(entry.time))}
                       </button>
                     </td>
-                    <td>{whoOf(line)}</td>
-                    <td>{whatOf(line)}</td>
-                    <td class="key">{whereOf(line)}</td>
+                    <td>{principalOf(entry)}</td>
+                    <td>{actionOf(entry)}</td>
+                    <td class="key">{resourceOf(entry)}</td>
                     <td>
-                      <Answer line={line} />
+                      <ResponseStatus entry={entry} />
                     </td>
-                    <td class="number aside">{latency((line.duration_ms ?? 0) / 1000)}</td>
+                    <td class="number wide-only">{formatLatency((entry.duration_ms ?? 0) / 1000)}</td>
                   </tr>
-                  {open === idOf(line) && (
+                  {expandedId === idOf(entry) && (
                     <tr class="details">
                       <td colSpan={6}>
-                        <Details line={line} />
+                        <Details entry={entry} />
                       </td>
                     </tr>
                   )}
@@ -104,31 +108,31 @@ export function Requests() {
   );
 }
 
-function Answer({ line }: { line: Line }) {
-  const status = line.status ?? 0;
-  if (!status) return <State kind="warning">client disconnected</State>;
+function ResponseStatus({ entry }: { entry: AuditEntry }) {
+  const status = entry.status ?? 0;
+  if (!status) return <Status kind="warning">client disconnected</Status>;
   const kind = status < 400 ? "ok" : status < 500 ? "warning" : "critical";
   return (
-    <State kind={kind}>
-      {status} {line.error}
-    </State>
+    <Status kind={kind}>
+      {status} {entry.error}
+    </Status>
   );
 }
 
-function Details({ line }: { line: Line }) {
-  const facts: [string, string | null | undefined][] = [
-    ["Time", when(new Date(line.time))],
-    ["Decision", line.decision && `${line.decision}: ${line.reason}`],
-    ["Request", `${line.method} ${line.path}`],
-    ["Request id", line.request_id],
-    ["Access key", line.access_key],
-    ["Source", line.source],
-    ["User agent", line.user_agent],
-    ["Received, sent", `${bytes(line.bytes_in ?? 0)}, ${bytes(line.bytes_out ?? 0)}`],
+function Details({ entry }: { entry: AuditEntry }) {
+  const fields: [string, string | null | undefined][] = [
+    ["Time", formatDateTime(new Date(entry.time))],
+    ["Decision", entry.decision && `${entry.decision}: ${entry.reason}`],
+    ["Request", `${entry.method} ${entry.path}`],
+    ["Request id", entry.request_id],
+    ["Access key", entry.access_key],
+    ["Source", entry.source],
+    ["User agent", entry.user_agent],
+    ["Received, sent", `${formatBytes(entry.bytes_in ?? 0)}, ${formatBytes(entry.bytes_out ?? 0)}`],
   ];
   return (
     <dl class="list">
-      {facts
+      {fields
         .filter(([, value]) => value)
         .map(([name, value]) => (
           <div key={name}>

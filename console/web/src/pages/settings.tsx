@@ -1,32 +1,40 @@
 // What a bucket is set to: who may use it, versions, tags.
 import { useState } from "preact/hooks";
-import { go, href } from "../lib/route.ts";
-import { setTags, tags } from "../lib/s3.ts";
-import { isBlocked, policy, removeBucket, setBlocked, setPolicy, setVersioning, versioning } from "../lib/settings.ts";
-import { Ask } from "../ui/dialog.tsx";
+import { href, navigate } from "../lib/route.ts";
+import { getTags, putTags } from "../lib/s3.ts";
+import {
+  deleteBucket,
+  isBlocked,
+  policy,
+  setPolicy,
+  setPublicAccessBlock,
+  setVersioning,
+  versioning,
+} from "../lib/settings.ts";
+import { ErrorNotice, Field, Heading, Loading, Status, showToast } from "../ui/components.tsx";
+import { ConfirmDialog } from "../ui/dialog.tsx";
 import { useLoad } from "../ui/load.ts";
-import { Failure, Field, Heading, State, say, Waiting } from "../ui/parts.tsx";
-import { Explain } from "./explain.tsx";
-import { Path } from "./path.tsx";
-import { may, type PageProps } from "./props.ts";
+import { AccessCheck } from "./access-check.tsx";
+import { Breadcrumbs } from "./breadcrumbs.tsx";
+import { isAllowed, type PageProps } from "./props.ts";
 import { Tags } from "./tags.tsx";
 
-export function Settings({ of, me }: PageProps) {
-  const bucket = of.bucket ?? "";
+export function Settings({ params, me }: PageProps) {
+  const bucket = params.bucket ?? "";
   const [isDeleting, setDeleting] = useState(false);
   const remove = async () => {
-    await removeBucket(bucket);
-    say(`Deleted bucket ${bucket}.`);
-    go("buckets");
+    await deleteBucket(bucket);
+    showToast(`Deleted bucket ${bucket}.`);
+    navigate("buckets");
   };
   return (
     <>
-      <Path bucket={bucket} inside="" />
+      <Breadcrumbs bucket={bucket} parent="" />
       <Heading>Settings for {bucket}</Heading>
-      <Access bucket={bucket} />
-      {may(me, "tenfour:GetCluster") && <Explain bucket={bucket} me={me} />}
-      <Versions bucket={bucket} />
-      <Tags of={bucket} load={() => tags(bucket)} save={(all) => setTags(bucket, undefined, all)} most={50} />
+      <Permissions bucket={bucket} />
+      {isAllowed(me, "tenfour:GetCluster") && <AccessCheck bucket={bucket} me={me} />}
+      <VersioningSettings bucket={bucket} />
+      <Tags cacheKey={bucket} load={() => getTags(bucket)} save={(all) => putTags(bucket, undefined, all)} limit={50} />
       <section aria-labelledby="remove">
         <h2 id="remove">Delete bucket</h2>
         <p>
@@ -37,29 +45,29 @@ export function Settings({ of, me }: PageProps) {
         </button>
       </section>
       {isDeleting && (
-        <Ask
+        <ConfirmDialog
           title={`Delete bucket ${bucket}?`}
-          verb="Delete"
+          confirmLabel="Delete"
           isDangerous
-          act={remove}
+          onConfirm={remove}
           onClose={() => setDeleting(false)}
         >
           <p>Its policy and settings are deleted too, and its name becomes available to others.</p>
-        </Ask>
+        </ConfirmDialog>
       )}
     </>
   );
 }
 
 /** What people want most often, to begin with. */
-function samples(bucket: string): Record<string, unknown> {
-  const statement = (who: unknown, write: boolean) => ({
+function policyTemplates(bucket: string): Record<string, unknown> {
+  const statement = (principal: unknown, write: boolean) => ({
     Version: "2012-10-17",
     Statement: [
-      { Effect: "Allow", Principal: who, Action: "s3:ListBucket", Resource: `arn:aws:s3:::${bucket}` },
+      { Effect: "Allow", Principal: principal, Action: "s3:ListBucket", Resource: `arn:aws:s3:::${bucket}` },
       {
         Effect: "Allow",
-        Principal: who,
+        Principal: principal,
         Action: write ? ["s3:GetObject", "s3:PutObject", "s3:DeleteObject"] : "s3:GetObject",
         Resource: `arn:aws:s3:::${bucket}/*`,
       },
@@ -73,35 +81,35 @@ function samples(bucket: string): Record<string, unknown> {
   };
 }
 
-function Access({ bucket }: { bucket: string }) {
-  const known = useLoad(() => policy(bucket), ["policy", bucket]);
+function Permissions({ bucket }: { bucket: string }) {
+  const saved = useLoad(() => policy(bucket), ["policy", bucket]);
   const block = useLoad(() => isBlocked(bucket), ["block", bucket]);
   const [edited, setEdited] = useState<string>();
   const [error, setError] = useState<unknown>();
-  const text = edited ?? known.value ?? "";
-  const change = async (work: Promise<void>, words: string) => {
+  const text = edited ?? saved.value ?? "";
+  const apply = async (request: Promise<void>, label: string) => {
     setError(undefined);
     try {
-      await work;
-      say(words);
+      await request;
+      showToast(label);
       setEdited(undefined);
-      known.reload();
+      saved.reload();
       block.reload();
-    } catch (refused) {
-      setError(refused);
+    } catch (cause) {
+      setError(cause);
     }
   };
   const save = (event: Event) => {
     event.preventDefault();
-    void change(setPolicy(bucket, text), text.trim() ? "Policy saved." : "Policy removed.");
+    void apply(setPolicy(bucket, text), text.trim() ? "Policy saved." : "Policy removed.");
   };
   return (
     <section aria-labelledby="access">
       <h2 id="access">Permissions</h2>
       <p>The bucket's owner has full access. A bucket policy grants or denies access to others.</p>
-      <Failure error={known.error} />
-      {known.isLoading && known.value === undefined && <Waiting />}
-      {known.value !== undefined && (
+      <ErrorNotice error={saved.error} />
+      {saved.isLoading && saved.value === undefined && <Loading />}
+      {saved.value !== undefined && (
         <form onSubmit={save}>
           <Field
             label="Policy"
@@ -110,18 +118,18 @@ function Access({ bucket }: { bucket: string }) {
             onInput={setEdited}
             hint="An IAM policy in JSON. Leave it empty to remove the policy."
           />
-          <p class="tools">
+          <p class="toolbar">
             <span>Templates:</span>
-            {Object.entries(samples(bucket)).map(([words, sample]) => (
-              <button type="button" key={words} onClick={() => setEdited(JSON.stringify(sample, null, 2))}>
-                {words}
+            {Object.entries(policyTemplates(bucket)).map(([label, template]) => (
+              <button type="button" key={label} onClick={() => setEdited(JSON.stringify(template, null, 2))}>
+                {label}
               </button>
             ))}
           </p>
-          <Failure error={error} />
-          {edited !== undefined && edited !== known.value && (
-            <p class="tools">
-              <button type="submit" class="main">
+          <ErrorNotice error={error} />
+          {edited !== undefined && edited !== saved.value && (
+            <p class="toolbar">
+              <button type="submit" class="primary">
                 Save policy
               </button>
               <button type="button" onClick={() => setEdited(undefined)}>
@@ -132,13 +140,13 @@ function Access({ bucket }: { bucket: string }) {
         </form>
       )}
       {block.value !== undefined && (
-        <label class="tick">
+        <label class="checkbox">
           <input
             type="checkbox"
             checked={block.value}
             onChange={(event) =>
-              change(
-                setBlocked(bucket, event.currentTarget.checked),
+              apply(
+                setPublicAccessBlock(bucket, event.currentTarget.checked),
                 event.currentTarget.checked ? "Public access blocked." : "Public access unblocked.",
               )
             }
@@ -150,44 +158,46 @@ function Access({ bucket }: { bucket: string }) {
   );
 }
 
-function Versions({ bucket }: { bucket: string }) {
-  const known = useLoad(() => versioning(bucket), ["versioning", bucket]);
-  const [isAsked, setAsked] = useState(false);
-  const isOn = known.value === "Enabled";
-  const act = async () => {
-    await setVersioning(bucket, isOn ? "Suspended" : "Enabled");
-    known.reload();
+function VersioningSettings({ bucket }: { bucket: string }) {
+  const saved = useLoad(() => versioning(bucket), ["versioning", bucket]);
+  const [isConfirming, setConfirming] = useState(false);
+  const isEnabled = saved.value === "Enabled";
+  const onConfirm = async () => {
+    await setVersioning(bucket, isEnabled ? "Suspended" : "Enabled");
+    saved.reload();
   };
   return (
     <section aria-labelledby="versions">
       <h2 id="versions">Versioning</h2>
-      <Failure error={known.error} />
-      {known.value !== undefined && (
-        <p class="tools">
-          <State kind={isOn ? "ok" : "plain"}>{isOn ? "enabled" : known.value ? "suspended" : "disabled"}</State>
+      <ErrorNotice error={saved.error} />
+      {saved.value !== undefined && (
+        <p class="toolbar">
+          <Status kind={isEnabled ? "ok" : "plain"}>
+            {isEnabled ? "enabled" : saved.value ? "suspended" : "disabled"}
+          </Status>
           <span>
-            {isOn
+            {isEnabled
               ? "Overwritten and deleted files can be restored."
               : "Overwritten and deleted files cannot be restored."}
           </span>
-          <button type="button" onClick={() => setAsked(true)}>
-            {isOn ? "Suspend versioning" : "Enable versioning"}
+          <button type="button" onClick={() => setConfirming(true)}>
+            {isEnabled ? "Suspend versioning" : "Enable versioning"}
           </button>
         </p>
       )}
-      {isAsked && (
-        <Ask
-          title={isOn ? "Suspend versioning?" : "Enable versioning?"}
-          verb={isOn ? "Suspend" : "Enable"}
-          act={act}
-          onClose={() => setAsked(false)}
+      {isConfirming && (
+        <ConfirmDialog
+          title={isEnabled ? "Suspend versioning?" : "Enable versioning?"}
+          confirmLabel={isEnabled ? "Suspend" : "Enable"}
+          onConfirm={onConfirm}
+          onClose={() => setConfirming(false)}
         >
           <p>
-            {isOn
+            {isEnabled
               ? "Existing versions are kept and can still be restored. Files written from now on are lost when they are overwritten or deleted."
               : "Overwritten and deleted files will be kept as noncurrent versions. They use capacity until you or a lifecycle rule delete them."}
           </p>
-        </Ask>
+        </ConfirmDialog>
       )}
     </section>
   );

@@ -1,36 +1,36 @@
 // Links for people who have no keys: to a file, or to a page that lists what is in folders.
 import { useState } from "preact/hooks";
-import { s3, shareLink, shop } from "../lib/call.ts";
-import { Refusal } from "../lib/refusal.ts";
-import { type Entry, KEYS_MAX, objects } from "../lib/s3.ts";
-import { ownKeys, session } from "../lib/session.ts";
-import { isPage, page, pageName, type Shared } from "../lib/share.ts";
+import { ApiError } from "../lib/errors.ts";
+import { baseName, formatCount, formatExpiry, pluralize } from "../lib/format.ts";
+import { s3, s3Endpoint, shareLink } from "../lib/request.ts";
+import { type Entry, KEYS_MAX, listObjects } from "../lib/s3.ts";
+import { getSignInKeys, session } from "../lib/session.ts";
+import { isSharePage, renderSharePage, type SharedFile, sharePageName } from "../lib/share.ts";
 import type { Keys } from "../lib/sign.ts";
-import { count, counted, nameOf, until } from "../lib/words.ts";
+import { CopyField, ErrorNotice } from "../ui/components.tsx";
 import { Dialog } from "../ui/dialog.tsx";
-import { Copied, Failure } from "../ui/parts.tsx";
 import { Unlock } from "../ui/unlock.tsx";
 
-const TIMES = [
-  { seconds: 3600, words: "1 hour" },
-  { seconds: 86_400, words: "1 day" },
-  { seconds: 604_800, words: "1 week" },
+const LIFETIMES = [
+  { seconds: 3600, label: "1 hour" },
+  { seconds: 86_400, label: "1 day" },
+  { seconds: 604_800, label: "1 week" },
 ];
 /** Longer pages are of no use to who reads them. */
 const FILES_MAX = 10_000;
 
 /** Keys that live as long as the link is to: a link ends with what signed it. */
 export function keysFor(seconds: number): Keys | undefined {
-  const own = ownKeys();
-  if (own && !own.token) return own;
-  const known = session.value;
-  const left = (known?.endsMs ?? Number.POSITIVE_INFINITY) - Date.now();
-  return known && left >= seconds * 1000 ? known.keys : undefined;
+  const signInKeys = getSignInKeys();
+  if (signInKeys && !signInKeys.token) return signInKeys;
+  const active = session.value;
+  const remainingMs = (active?.endsMs ?? Number.POSITIVE_INFINITY) - Date.now();
+  return active && remainingMs >= seconds * 1000 ? active.keys : undefined;
 }
 
-const isHere = /^(localhost|127\.|\[::1\])/;
+const LOOPBACK_HOST = /^(localhost|127\.|\[::1\])/;
 
-interface ShareProps {
+interface ShareDialogProps {
   bucket: string;
   folder: string;
   entries: Entry[];
@@ -38,41 +38,42 @@ interface ShareProps {
   version?: string | undefined;
 }
 
-export function Share({ bucket, folder, entries, onClose, version }: ShareProps) {
+export function ShareDialog({ bucket, folder, entries, onClose, version }: ShareDialogProps) {
   const [seconds, setSeconds] = useState(86_400);
-  const [, again] = useState(0);
+  const [, rerender] = useState(0);
   const first = entries[0];
   const isFile = entries.length === 1 && first !== undefined && !first.isFolder;
   const keys = keysFor(seconds);
-  const one = first && entries.length === 1 ? first.key : undefined;
-  const name = one === undefined ? counted(entries.length, "entry", "entries") : one ? nameOf(one) : bucket;
+  const onlyKey = first && entries.length === 1 ? first.key : undefined;
+  const name =
+    onlyKey === undefined ? pluralize(entries.length, "entry", "entries") : onlyKey ? baseName(onlyKey) : bucket;
   // A user who brought temporary credentials has no others.
-  const isShort = !keys && Boolean(session.value && session.value.keys.accessKey === session.value.accessKey);
+  const expiresTooSoon = !keys && Boolean(session.value && session.value.keys.accessKey === session.value.accessKey);
   return (
     <Dialog title={`Share “${name}”`} onClose={onClose}>
       <fieldset class="choice">
         <legend>Expires in</legend>
-        {TIMES.map((time) => (
-          <label key={time.seconds}>
+        {LIFETIMES.map((lifetime) => (
+          <label key={lifetime.seconds}>
             <input
               type="radio"
               name="time"
-              checked={time.seconds === seconds}
-              onChange={() => setSeconds(time.seconds)}
+              checked={lifetime.seconds === seconds}
+              onChange={() => setSeconds(lifetime.seconds)}
             />
-            {time.words}
+            {lifetime.label}
           </label>
         ))}
       </fieldset>
-      {isShort && (
+      {expiresTooSoon && (
         <p class="notice">
           Your temporary credentials expire sooner, and the link would expire with them. Choose a shorter duration.
         </p>
       )}
-      {!keys && !isShort && (
+      {!keys && !expiresTooSoon && (
         <Unlock
-          why="A link that outlasts your session must be signed with your secret key. Enter it again to continue."
-          onDone={() => again((renders) => renders + 1)}
+          reason="A link that outlasts your session must be signed with your secret key. Enter it again to continue."
+          onDone={() => rerender((renders) => renders + 1)}
         />
       )}
       {keys && isFile && <FileLink {...{ bucket, seconds, keys, version }} objectKey={first.key} />}
@@ -81,19 +82,19 @@ export function Share({ bucket, folder, entries, onClose, version }: ShareProps)
   );
 }
 
-function Terms({ date, what }: { date: Date; what: string }) {
+function LinkNotes({ date, subject }: { date: Date; subject: string }) {
   return (
     <>
-      {isHere.test(shop().host) && (
+      {LOOPBACK_HOST.test(s3Endpoint().host) && (
         <p class="notice">
           This link works only on this computer, because you opened the console at {location.hostname}. To share with
           others, open the console at an address that they can reach.
         </p>
       )}
       <p>
-        Anyone with this link can read {what} until <strong>{until(date)}</strong>, without signing in.
+        Anyone with this link can read {subject} until <strong>{formatExpiry(date)}</strong>, without signing in.
       </p>
-      <p class="quiet small">To revoke it earlier, you must replace your secret key, which revokes all your links.</p>
+      <p class="muted small">To revoke it earlier, you must replace your secret key, which revokes all your links.</p>
     </>
   );
 }
@@ -108,37 +109,41 @@ interface FileProps {
 
 function FileLink({ bucket, objectKey, seconds, keys, version }: FileProps) {
   // The address holds the time that it was made at: it stays the same while it is looked at.
-  const [made, setMade] = useState<{ of: string; url: string; error?: unknown; ends: Date }>();
-  const of = JSON.stringify([bucket, objectKey, seconds, keys.accessKey, version]);
-  if (made?.of !== of) {
-    const ends = new Date(Date.now() + seconds * 1000);
+  const [link, setLink] = useState<{ inputs: string; url: string; error?: unknown; expires: Date }>();
+  const inputs = JSON.stringify([bucket, objectKey, seconds, keys.accessKey, version]);
+  if (link?.inputs !== inputs) {
+    const expires = new Date(Date.now() + seconds * 1000);
     try {
-      setMade({ of, url: shareLink({ bucket, key: objectKey, query: { versionId: version } }, seconds, keys), ends });
+      setLink({
+        inputs,
+        url: shareLink({ bucket, key: objectKey, query: { versionId: version } }, seconds, keys),
+        expires,
+      });
     } catch (error) {
-      setMade({ of, url: "", error, ends });
+      setLink({ inputs, url: "", error, expires });
     }
     return null;
   }
-  if (made.error) return <Failure error={made.error} />;
+  if (link.error) return <ErrorNotice error={link.error} />;
   return (
     <>
-      <Copied label="Link" text={made.url} />
-      <Terms date={made.ends} what="this file" />
+      <CopyField label="Link" text={link.url} />
+      <LinkNotes date={link.expires} subject="this file" />
     </>
   );
 }
 
-async function found(bucket: string, entries: Entry[], told: (count: number) => void): Promise<Entry[]> {
+async function listFiles(bucket: string, entries: Entry[], onProgress: (count: number) => void): Promise<Entry[]> {
   const all = entries.filter(({ isFolder }) => !isFolder);
   for (const { key: prefix } of entries.filter(({ isFolder }) => isFolder)) {
     for (let token: string | undefined; ; ) {
-      const { items, next } = await objects({ bucket, prefix, isDeep: true, most: KEYS_MAX, token });
-      all.push(...items.filter(({ key }) => !key.endsWith("/") && !isPage(key)));
-      told(all.length);
+      const { items, next } = await listObjects({ bucket, prefix, recursive: true, limit: KEYS_MAX, token });
+      all.push(...items.filter(({ key }) => !key.endsWith("/") && !isSharePage(key)));
+      onProgress(all.length);
       if (all.length > FILES_MAX) {
-        throw new Refusal(
+        throw new ApiError(
           "TooMany",
-          `Cannot share more than ${counted(FILES_MAX, "file")}. Share a subfolder, or grant a user read access.`,
+          `Cannot share more than ${pluralize(FILES_MAX, "file")}. Share a subfolder, or grant a user read access.`,
           400,
         );
       }
@@ -146,7 +151,7 @@ async function found(bucket: string, entries: Entry[], told: (count: number) => 
       token = next;
     }
   }
-  if (!all.length) throw new Refusal("Empty", "There are no files to share.", 400);
+  if (!all.length) throw new ApiError("Empty", "There are no files to share.", 400);
   return all;
 }
 
@@ -158,64 +163,67 @@ interface FolderProps {
   keys: Keys;
 }
 
-interface Made {
+interface FolderLinkState {
   /** Of the page, once it is stored. */
   url?: string;
   /** Of the page in memory, for who may not store it. */
-  saved?: string;
+  blobUrl?: string;
   name: string;
   files: number;
-  ends: Date;
+  expires: Date;
 }
 
 function FolderLink({ bucket, folder, entries, seconds, keys }: FolderProps) {
-  const [made, setMade] = useState<Made>();
+  const [link, setLink] = useState<FolderLinkState>();
   const [error, setError] = useState<unknown>();
-  const [seen, setSeen] = useState<number>();
-  const make = async () => {
+  const [fileCount, setFileCount] = useState<number>();
+  const createLink = async () => {
     setError(undefined);
-    setSeen(0);
+    setFileCount(0);
     try {
-      const all = await found(bucket, entries, setSeen);
-      const ends = new Date(Date.now() + seconds * 1000);
-      const files: Shared[] = all.map((entry) => ({
+      const all = await listFiles(bucket, entries, setFileCount);
+      const expires = new Date(Date.now() + seconds * 1000);
+      const files: SharedFile[] = all.map((entry) => ({
         name: entry.key.slice(folder.length),
         bytes: entry.bytes,
         modified: entry.modified,
         url: shareLink({ bucket, key: entry.key }, seconds, keys),
       }));
-      const name = pageName(ends);
-      const html = page(nameOf(folder).replace(/\/$/, "") || bucket, files, ends);
+      const name = sharePageName(expires);
+      const html = renderSharePage(baseName(folder).replace(/\/$/, "") || bucket, files, expires);
       const type = "text/html; charset=utf-8";
-      const about = { name, files: files.length, ends };
+      const summary = { name, files: files.length, expires };
       try {
         await s3({ method: "PUT", bucket, key: folder + name, headers: { "content-type": type }, body: html });
-        setMade({ ...about, url: shareLink({ bucket, key: folder + name }, seconds, keys) });
-      } catch (refused) {
-        if (!(refused instanceof Refusal && refused.isDenied)) throw refused;
-        setMade({ ...about, saved: URL.createObjectURL(new Blob([html], { type })) });
+        setLink({ ...summary, url: shareLink({ bucket, key: folder + name }, seconds, keys) });
+      } catch (cause) {
+        if (!(cause instanceof ApiError && cause.isDenied)) throw cause;
+        setLink({ ...summary, blobUrl: URL.createObjectURL(new Blob([html], { type })) });
       }
-    } catch (failed) {
-      setError(failed);
+    } catch (failure) {
+      setError(failure);
     }
-    setSeen(undefined);
+    setFileCount(undefined);
   };
-  if (made) {
+  if (link) {
     return (
       <>
-        {made.url && <Copied label="Link" text={made.url} />}
-        {made.saved && (
+        {link.url && <CopyField label="Link" text={link.url} />}
+        {link.blobUrl && (
           <p>
             You do not have write access here, so download the page of links and send it yourself:{" "}
-            <a class="button main" href={made.saved} download={made.name}>
+            <a class="button primary" href={link.blobUrl} download={link.name}>
               Download page
             </a>
           </p>
         )}
-        <Terms date={made.ends} what={made.files === 1 ? "the listed file" : `the ${count(made.files)} listed files`} />
-        {made.url && (
-          <p class="quiet small">
-            The link opens a page that lists them. The page is stored in the same folder as “{made.name}”. Delete it
+        <LinkNotes
+          date={link.expires}
+          subject={link.files === 1 ? "the listed file" : `the ${formatCount(link.files)} listed files`}
+        />
+        {link.url && (
+          <p class="muted small">
+            The link opens a page that lists them. The page is stored in the same folder as “{link.name}”. Delete it
             after the link expires.
           </p>
         )}
@@ -225,10 +233,10 @@ function FolderLink({ bucket, folder, entries, seconds, keys }: FolderProps) {
   return (
     <>
       <p>This creates a page with a download link for each file. Files added later are not included.</p>
-      <Failure error={error} />
+      <ErrorNotice error={error} />
       <div class="actions">
-        <button type="button" class="main" onClick={make} disabled={seen !== undefined}>
-          {seen === undefined ? "Create link" : `${counted(seen, "file")} found…`}
+        <button type="button" class="primary" onClick={createLink} disabled={fileCount !== undefined}>
+          {fileCount === undefined ? "Create link" : `${pluralize(fileCount, "file")} found…`}
         </button>
       </div>
     </>

@@ -1,35 +1,35 @@
 // Signing in, with keys or by a provider of OpenID Connect.
 import { useEffect, useState } from "preact/hooks";
-import { enter, entrance, farewell, signIn, signInWithToken } from "../lib/session.ts";
+import { loadSignInInfo, signIn, signInInfo, signInWithToken, signOutReason } from "../lib/session.ts";
 import { useStore } from "../lib/store.ts";
-import { Failure, Field, Heading, Waiting } from "../ui/parts.tsx";
+import { ErrorNotice, Field, Heading, Loading } from "../ui/components.tsx";
 
 /** What a provider has sent back, which is taken out of the address at once. */
-function returned(): URLSearchParams | undefined {
+function takeCallbackParams(): URLSearchParams | undefined {
   if (!/^#(id_token|error)=/.test(location.hash)) return undefined;
-  const told = new URLSearchParams(location.hash.slice(1));
+  const params = new URLSearchParams(location.hash.slice(1));
   history.replaceState(null, "", location.pathname);
-  return told;
+  return params;
 }
 
-const comingBack = returned();
+const callbackParams = takeCallbackParams();
 
-async function byProvider(told: URLSearchParams): Promise<void> {
-  const error = told.get("error");
+async function finishProviderSignIn(params: URLSearchParams): Promise<void> {
+  const error = params.get("error");
   if (error) throw new Error(error);
-  const provider = entrance.value?.providers.find(({ name }) => name === told.get("provider"));
+  const provider = signInInfo.value?.providers.find(({ name }) => name === params.get("provider"));
   if (!provider) throw new Error("This identity provider is no longer configured on the gateway. Sign in again.");
-  await signInWithToken(told.get("id_token") ?? "", provider.role_arn);
+  await signInWithToken(params.get("id_token") ?? "", provider.role_arn);
 }
 
 export function SignIn() {
-  const known = useStore(entrance);
-  const why = useStore(farewell);
+  const info = useStore(signInInfo);
+  const reason = useStore(signOutReason);
   const [accessKey, setAccessKey] = useState("");
   const [secretKey, setSecretKey] = useState("");
   const [token, setToken] = useState("");
   const [error, setError] = useState<unknown>();
-  const [isBusy, setBusy] = useState(Boolean(comingBack));
+  const [isBusy, setBusy] = useState(Boolean(callbackParams));
 
   const attempt = async (work: () => Promise<void>) => {
     setBusy(true);
@@ -40,11 +40,11 @@ export function SignIn() {
   useEffect(() => {
     document.title = "Sign in – tenfour";
     void attempt(async () => {
-      await enter();
-      if (comingBack?.size) {
-        const told = new URLSearchParams(comingBack);
-        for (const name of [...comingBack.keys()]) comingBack.delete(name);
-        await byProvider(told);
+      await loadSignInInfo();
+      if (callbackParams?.size) {
+        const params = new URLSearchParams(callbackParams);
+        for (const name of [...callbackParams.keys()]) callbackParams.delete(name);
+        await finishProviderSignIn(params);
       }
     });
   }, []);
@@ -55,15 +55,15 @@ export function SignIn() {
     void attempt(() => signIn(token.trim() ? { ...keys, token: token.trim() } : keys));
   };
   return (
-    <main class="alone">
+    <main class="standalone">
       <p class="brand">
         <img src="icon.svg" alt="" width="28" height="28" />
         tenfour
       </p>
       <Heading>Sign in</Heading>
-      {why && (
+      {reason && (
         <p class="notice" role="status">
-          {why}
+          {reason}
         </p>
       )}
       <form onSubmit={submit}>
@@ -94,23 +94,23 @@ export function SignIn() {
             hint="AWS_SESSION_TOKEN, if your credentials include one."
           />
         </details>
-        <Failure error={error} />
-        <button type="submit" class="main" disabled={isBusy}>
+        <ErrorNotice error={error} />
+        <button type="submit" class="primary" disabled={isBusy}>
           {isBusy ? "Please wait…" : "Sign in"}
         </button>
       </form>
-      {!known && !error && <Waiting what="Connecting to the gateway" />}
-      {known && known.providers.length > 0 && (
+      {!info && !error && <Loading what="Connecting to the gateway" />}
+      {info && info.providers.length > 0 && (
         <div class="providers">
-          <p class="quiet">or</p>
-          {known.providers.map(({ name }) => (
+          <p class="muted">or</p>
+          {info.providers.map(({ name }) => (
             <a class="button" key={name} href={`sign-in/begin?${new URLSearchParams({ provider: name })}`}>
               Sign in with {name}
             </a>
           ))}
         </div>
       )}
-      <p class="quiet small">
+      <p class="muted small">
         Use the same credentials as in your S3 client: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
       </p>
     </main>

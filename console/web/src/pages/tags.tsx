@@ -1,38 +1,39 @@
 // The tags of a bucket or an object.
 import { useState } from "preact/hooks";
+import { ErrorNotice, showToast } from "../ui/components.tsx";
 import { useLoad } from "../ui/load.ts";
-import { Failure, say } from "../ui/parts.tsx";
 
 interface TagsProps {
   /** What they belong to, so that those of something else are asked for anew. */
-  of: string;
+  cacheKey: string;
   load: () => Promise<[string, string][]>;
-  save: (all: [string, string][]) => Promise<void>;
-  most: number;
+  save: (tags: [string, string][]) => Promise<void>;
+  limit: number;
 }
 
-export function Tags({ of, load, save, most }: TagsProps) {
-  const known = useLoad(load, ["tags", of]);
+export function Tags({ cacheKey, load, save, limit }: TagsProps) {
+  const saved = useLoad(load, ["tags", cacheKey]);
   const [edited, setEdited] = useState<[string, string][]>();
   const [error, setError] = useState<unknown>();
-  const rows = edited ?? known.value ?? [];
-  const put = (index: number, tag: [string, string]) => setEdited(rows.map((old, at) => (at === index ? tag : old)));
+  const rows = edited ?? saved.value ?? [];
+  const setTag = (index: number, tag: [string, string]) =>
+    setEdited(rows.map((old, position) => (position === index ? tag : old)));
   const submit = async (event: Event) => {
     event.preventDefault();
     setError(undefined);
     try {
       await save(rows.filter(([name]) => name));
       setEdited(undefined);
-      known.reload();
-      say("Tags saved.");
-    } catch (refused) {
-      setError(refused);
+      saved.reload();
+      showToast("Tags saved.");
+    } catch (cause) {
+      setError(cause);
     }
   };
   return (
     <section aria-labelledby="tags">
       <h2 id="tags">Tags</h2>
-      <Failure error={known.error} />
+      <ErrorNotice error={saved.error} />
       <form class="tags" onSubmit={submit}>
         {rows.map(([name, value], index) => (
           <div key={index}>
@@ -40,33 +41,33 @@ export function Tags({ of, load, save, most }: TagsProps) {
               aria-label={`Name of tag ${index + 1}`}
               placeholder="name"
               value={name}
-              onInput={(event) => put(index, [event.currentTarget.value, value])}
+              onInput={(event) => setTag(index, [event.currentTarget.value, value])}
             />
             <input
               aria-label={`Value of tag ${index + 1}`}
               placeholder="value"
               value={value}
-              onInput={(event) => put(index, [name, event.currentTarget.value])}
+              onInput={(event) => setTag(index, [name, event.currentTarget.value])}
             />
             <button
               type="button"
               aria-label={`Remove tag ${name}`}
-              onClick={() => setEdited(rows.filter((_, at) => at !== index))}
+              onClick={() => setEdited(rows.filter((_, position) => position !== index))}
             >
               Remove
             </button>
           </div>
         ))}
-        <Failure error={error} />
-        {edited && <p class="quiet small">Tags can contain letters, digits, spaces and + - = . _ : / @</p>}
+        <ErrorNotice error={error} />
+        {edited && <p class="muted small">Tags can contain letters, digits, spaces and + - = . _ : / @</p>}
         <p>
-          {rows.length < most && (
-            <button type="button" onClick={() => setEdited([...rows, ["", ""]])} disabled={!known.value}>
+          {rows.length < limit && (
+            <button type="button" onClick={() => setEdited([...rows, ["", ""]])} disabled={!saved.value}>
               Add tag
             </button>
           )}{" "}
           {edited && (
-            <button type="submit" class="main">
+            <button type="submit" class="primary">
               Save tags
             </button>
           )}

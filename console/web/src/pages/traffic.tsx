@@ -1,56 +1,56 @@
 // What the gateway is asked for, now: rates are differences of what it has counted.
 import { useEffect, useRef, useState } from "preact/hooks";
-import { type Traffic, traffic } from "../lib/admin.ts";
-import { moved, type Rate, rates } from "../lib/rates.ts";
-import { bytes, latency, rate } from "../lib/words.ts";
+import { getTraffic, type Traffic } from "../lib/admin.ts";
+import { formatBytes, formatLatency, formatRate } from "../lib/format.ts";
+import { nodeThroughput, type Rate, requestRates } from "../lib/rates.ts";
+import { ErrorNotice } from "../ui/components.tsx";
 import { useLoad } from "../ui/load.ts";
-import { Failure } from "../ui/parts.tsx";
 
-const EVERY_MS = 2000;
+const POLL_INTERVAL_MS = 2000;
 const POINTS = 60;
 
-function Line({ values, label }: { values: number[]; label: string }) {
-  const top = Math.max(1, ...values);
-  const at = (value: number, index: number) =>
-    `${((index + POINTS - values.length) / (POINTS - 1)) * 300},${(58 - (value / top) * 54).toFixed(1)}`;
+function Sparkline({ values, label }: { values: number[]; label: string }) {
+  const peak = Math.max(1, ...values);
+  const point = (value: number, index: number) =>
+    `${((index + POINTS - values.length) / (POINTS - 1)) * 300},${(58 - (value / peak) * 54).toFixed(1)}`;
   return (
-    <svg class="line" viewBox="0 0 300 60" preserveAspectRatio="none" role="img" aria-label={label}>
-      <polyline points={values.map(at).join(" ")} vector-effect="non-scaling-stroke" />
+    <svg class="sparkline" viewBox="0 0 300 60" preserveAspectRatio="none" role="img" aria-label={label}>
+      <polyline points={values.map(point).join(" ")} vector-effect="non-scaling-stroke" />
     </svg>
   );
 }
 
-export function TrafficPart() {
-  const { value, error } = useLoad(traffic, ["traffic"], EVERY_MS);
+export function TrafficSection() {
+  const { value, error } = useLoad(getTraffic, ["traffic"], POLL_INTERVAL_MS);
   const last = useRef<Traffic>(undefined);
-  const [shown, setShown] = useState<{ rows: Rate[]; history: number[]; moved?: ReturnType<typeof moved> }>({
+  const [view, setView] = useState<{ rows: Rate[]; history: number[]; moved?: ReturnType<typeof nodeThroughput> }>({
     rows: [],
     history: [],
   });
   useEffect(() => {
     if (!value || value === last.current) return;
-    const rows = rates(last.current, value);
-    const sum = rows.reduce((all, row) => all + row.perSecond, 0);
+    const rows = requestRates(last.current, value);
+    const sum = rows.reduce((total, row) => total + row.perSecond, 0);
     const isFirst = !last.current;
-    const flow = moved(last.current, value);
+    const throughput = nodeThroughput(last.current, value);
     last.current = value;
-    setShown(({ history }) => ({ rows, moved: flow, history: isFirst ? [] : [...history, sum].slice(-POINTS) }));
+    setView(({ history }) => ({ rows, moved: throughput, history: isFirst ? [] : [...history, sum].slice(-POINTS) }));
   }, [value]);
-  if (error) return <Failure error={error} />;
+  if (error) return <ErrorNotice error={error} />;
   if (!value) return null;
-  const now = shown.history.at(-1);
-  const isTimed = shown.rows.some(({ p50 }) => p50 !== null);
+  const currentRate = view.history.at(-1);
+  const hasLatencies = view.rows.some(({ p50 }) => p50 !== null);
   return (
     <section aria-labelledby="traffic">
       <h2 id="traffic">Requests</h2>
-      <p class="quiet">
-        {now === undefined ? "Measuring" : `${rate(now)} requests/s`} at {value.gateway}. The chart shows the last two
-        minutes.{" "}
-        {shown.moved &&
-          `Writing ${bytes(shown.moved.written)}/s to nodes and reading ${bytes(shown.moved.read)}/s from them.`}
+      <p class="muted">
+        {currentRate === undefined ? "Measuring" : `${formatRate(currentRate)} requests/s`} at {value.gateway}. The
+        chart shows the last two minutes.{" "}
+        {view.moved &&
+          `Writing ${formatBytes(view.moved.written)}/s to nodes and reading ${formatBytes(view.moved.read)}/s from them.`}
       </p>
-      <Line values={shown.history} label={`Requests per second, currently ${rate(now ?? 0)}`} />
-      <div class="scrolls">
+      <Sparkline values={view.history} label={`Requests per second, currently ${formatRate(currentRate ?? 0)}`} />
+      <div class="scrollable">
         <table>
           <thead>
             <tr>
@@ -61,7 +61,7 @@ export function TrafficPart() {
               <th scope="col" class="number">
                 Errors/s
               </th>
-              {isTimed && (
+              {hasLatencies && (
                 <>
                   <th scope="col" class="number">
                     p50
@@ -74,13 +74,13 @@ export function TrafficPart() {
             </tr>
           </thead>
           <tbody>
-            {shown.rows.slice(0, 12).map((row) => (
+            {view.rows.slice(0, 12).map((row) => (
               <tr key={row.operation}>
                 <th scope="row">{row.operation}</th>
-                <td class="number">{rate(row.perSecond)}</td>
-                <td class="number">{row.errorsPerSecond ? rate(row.errorsPerSecond) : "–"}</td>
-                {isTimed && <td class="number">{latency(row.p50)}</td>}
-                {isTimed && <td class="number">{latency(row.p99)}</td>}
+                <td class="number">{formatRate(row.perSecond)}</td>
+                <td class="number">{row.errorsPerSecond ? formatRate(row.errorsPerSecond) : "–"}</td>
+                {hasLatencies && <td class="number">{formatLatency(row.p50)}</td>}
+                {hasLatencies && <td class="number">{formatLatency(row.p99)}</td>}
               </tr>
             ))}
           </tbody>

@@ -1,71 +1,73 @@
 // The files that are being sent, on every page.
 import { useEffect, useRef, useState } from "preact/hooks";
+import { formatBytes, formatDuration, pluralize } from "../lib/format.ts";
 import { useStore } from "../lib/store.ts";
-import { cancel, clear, isOpen, resume, type Upload, uploads } from "../lib/uploads.ts";
-import { bytes, counted, duration } from "../lib/words.ts";
+import { cancel, clearFinished, isActive, resume, type Upload, uploads } from "../lib/uploads.ts";
 
 /** Of thousands of files, only those are listed that one can read. */
-const LISTED = 50;
+const MAX_LISTED = 50;
 /** A list of files that have all arrived goes by itself, ms. */
-const SHOWN_MS = 10_000;
+const AUTO_CLOSE_MS = 10_000;
 const ORDER = { failed: 0, running: 1, waiting: 2, cancelled: 3, done: 4 };
 
 /** Bytes a second, of the last moments. */
 function useSpeed(sent: number): number {
-  const past = useRef<[number, number][]>([]);
+  const samples = useRef<[number, number][]>([]);
   const now = Date.now();
-  past.current = [...past.current.filter(([at]) => now - at < 10_000), [now, sent]];
-  const [first] = past.current;
+  samples.current = [...samples.current.filter(([time]) => now - time < 10_000), [now, sent]];
+  const [first] = samples.current;
   return first && now - first[0] > 1000 ? Math.max(0, ((sent - first[1]) * 1000) / (now - first[0])) : 0;
 }
 
 export function UploadList() {
   const all = useStore(uploads);
-  const [isSmall, setSmall] = useState(false);
-  const open = all.filter(isOpen);
+  const [isCollapsed, setCollapsed] = useState(false);
+  const active = all.filter(isActive);
   const failed = all.filter(({ state }) => state === "failed").length;
   const done = all.filter(({ state }) => state === "done").length;
   const total = all.reduce((sum, { file }) => sum + file.size, 0);
   const sent = all.reduce((sum, upload) => sum + upload.sent, 0);
   const speed = useSpeed(sent);
-  const isOver = all.length > 0 && open.length + failed === 0;
+  const isFinished = all.length > 0 && active.length + failed === 0;
   useEffect(() => {
-    const timer = isOver ? setTimeout(clear, SHOWN_MS) : undefined;
+    const timer = isFinished ? setTimeout(clearFinished, AUTO_CLOSE_MS) : undefined;
     return () => clearTimeout(timer);
-  }, [isOver]);
+  }, [isFinished]);
   if (!all.length) return null;
-  const left = speed > 0 && open.length ? `, ${duration((total - sent) / speed)} left` : "";
-  const words = open.length
-    ? `Uploading ${counted(open.length, "file")}${left}`
+  const timeLeft = speed > 0 && active.length ? `, ${formatDuration((total - sent) / speed)} left` : "";
+  const summary = active.length
+    ? `Uploading ${pluralize(active.length, "file")}${timeLeft}`
     : failed
-      ? `${counted(failed, "file")} failed`
-      : `${counted(done, "file")} uploaded`;
-  const listed = [...all].sort((a, b) => ORDER[a.state] - ORDER[b.state] || a.number - b.number);
+      ? `${pluralize(failed, "file")} failed`
+      : `${pluralize(done, "file")} uploaded`;
+  const sorted = [...all].sort((a, b) => ORDER[a.state] - ORDER[b.state] || a.number - b.number);
   return (
     <aside class="uploads" aria-label="Uploads">
-      <p class="heard" role="status">
-        {open.length ? "" : words}
+      <p class="sr-only" role="status">
+        {active.length ? "" : summary}
       </p>
       <header>
-        <strong>{words}</strong>
+        <strong>{summary}</strong>
         <span>
-          <button type="button" class="plain" aria-expanded={!isSmall} onClick={() => setSmall(!isSmall)}>
-            {isSmall ? "Show" : "Hide"}
+          <button type="button" class="plain" aria-expanded={!isCollapsed} onClick={() => setCollapsed(!isCollapsed)}>
+            {isCollapsed ? "Show" : "Hide"}
           </button>
-          {!open.length && (
-            <button type="button" class="plain" onClick={clear}>
+          {!active.length && (
+            <button type="button" class="plain" onClick={clearFinished}>
               Close
             </button>
           )}
         </span>
       </header>
-      {open.length > 0 && all.length > 1 && <progress max={total || 1} value={sent} aria-label="Total progress" />}
-      {!isSmall && (
+      {active.length > 0 && all.length > 1 && <progress max={total || 1} value={sent} aria-label="Total progress" />}
+      {!isCollapsed && (
         <ul>
-          {listed.slice(0, LISTED).map((upload) => (
+          {sorted.slice(0, MAX_LISTED).map((upload) => (
             <Row key={upload.number} upload={upload} />
           ))}
-          {listed.length > LISTED && <li class="quiet">and {counted(listed.length - LISTED, "other file")}</li>}
+          {sorted.length > MAX_LISTED && (
+            <li class="muted">and {pluralize(sorted.length - MAX_LISTED, "other file")}</li>
+          )}
         </ul>
       )}
     </aside>
@@ -75,29 +77,29 @@ export function UploadList() {
 function Row({ upload }: { upload: Upload }) {
   const { file, key, sent, state, error } = upload;
   const size = file.size;
-  const words = {
+  const labels = {
     waiting: "queued",
-    running: `${bytes(sent)} of ${bytes(size)}`,
+    running: `${formatBytes(sent)} of ${formatBytes(size)}`,
     done: "uploaded",
-    failed: `failed at ${bytes(sent)} of ${bytes(size)}`,
+    failed: `failed at ${formatBytes(sent)} of ${formatBytes(size)}`,
     cancelled: "cancelled",
   };
   return (
     <li>
       <span class="key">{key}</span>
-      <span class="small quiet">{words[state]}</span>
+      <span class="small muted">{labels[state]}</span>
       {state === "failed" && (
         <button type="button" onClick={() => resume(upload)}>
           Resume
         </button>
       )}
-      {(isOpen(upload) || state === "failed") && (
+      {(isActive(upload) || state === "failed") && (
         <button type="button" class="plain" aria-label={`Cancel ${key}`} onClick={() => cancel(upload)}>
           ✕
         </button>
       )}
       {state === "running" && <progress max={size || 1} value={sent} aria-label={key} />}
-      {state === "failed" && <p class="small bad">{error}</p>}
+      {state === "failed" && <p class="small error">{error}</p>}
     </li>
   );
 }

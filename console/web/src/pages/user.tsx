@@ -1,53 +1,53 @@
 // A user: its access keys, and what it may do.
 import { useState } from "preact/hooks";
+import { formatDateTime } from "../lib/format.ts";
 import {
   type AccessKey,
-  accessKeys,
-  attach,
-  attached,
+  attachPolicy,
   createKey,
-  deleteInline,
+  deleteInlinePolicy,
   deleteKey,
   deleteUser,
-  detach,
-  groups,
-  inline,
-  inlinePolicy,
-  Locked,
-  policies,
-  putInline,
+  detachPolicy,
+  getInlinePolicy,
+  listAccessKeys,
+  listAttachedPolicies,
+  listGroups,
+  listInlinePolicies,
+  listPolicies,
+  putInlinePolicy,
+  SecretKeyRequired,
   setActive,
 } from "../lib/iam.ts";
-import { go, href } from "../lib/route.ts";
-import { when } from "../lib/words.ts";
-import { Ask, Dialog } from "../ui/dialog.tsx";
+import { href, navigate } from "../lib/route.ts";
+import { CopyField, ErrorNotice, Field, Heading, Loading, Select, Status, showToast } from "../ui/components.tsx";
+import { ConfirmDialog, Dialog } from "../ui/dialog.tsx";
 import { useLoad } from "../ui/load.ts";
-import { Choice, Copied, Failure, Field, Heading, State, say, Waiting } from "../ui/parts.tsx";
 import { Unlock } from "../ui/unlock.tsx";
 import type { PageProps } from "./props.ts";
-import { WHY_LOCKED } from "./users.tsx";
+import { UNLOCK_REASON } from "./users.tsx";
 
-export function UserPage({ of, me }: PageProps) {
-  const name = of.name ?? "";
-  const keys = useLoad(() => accessKeys(name), ["keys", name]);
+export function UserPage({ params, me }: PageProps) {
+  const name = params.name ?? "";
+  const keys = useLoad(() => listAccessKeys(name), ["keys", name]);
   const [isDeleting, setDeleting] = useState(false);
   const remove = async () => {
     await deleteUser(name);
-    say(`Deleted user ${name}.`);
-    go("users");
+    showToast(`Deleted user ${name}.`);
+    navigate("users");
   };
   return (
     <>
-      <nav class="path" aria-label="Path">
+      <nav class="breadcrumbs" aria-label="Path">
         <a href={href("users")}>Users</a>
       </nav>
       <Heading>{name}</Heading>
-      {keys.error instanceof Locked ? (
-        <Unlock why={WHY_LOCKED} onDone={keys.reload} />
+      {keys.error instanceof SecretKeyRequired ? (
+        <Unlock reason={UNLOCK_REASON} onDone={keys.reload} />
       ) : (
         <>
-          <Keys name={name} keys={keys.value} error={keys.error} reload={keys.reload} />
-          <Rights name={name} />
+          <AccessKeys name={name} keys={keys.value} error={keys.error} reload={keys.reload} />
+          <Permissions name={name} />
           {me.user !== name && (
             <section aria-labelledby="remove">
               <h2 id="remove">Delete user</h2>
@@ -59,24 +59,30 @@ export function UserPage({ of, me }: PageProps) {
         </>
       )}
       {isDeleting && (
-        <Ask title={`Delete ${name}?`} verb="Delete" isDangerous act={remove} onClose={() => setDeleting(false)}>
+        <ConfirmDialog
+          title={`Delete ${name}?`}
+          confirmLabel="Delete"
+          isDangerous
+          onConfirm={remove}
+          onClose={() => setDeleting(false)}
+        >
           <p>The user's access keys and sessions stop working. Objects that the user stored are kept.</p>
-        </Ask>
+        </ConfirmDialog>
       )}
     </>
   );
 }
 
-interface KeysProps {
+interface AccessKeysProps {
   name: string;
   keys: AccessKey[] | undefined;
   error: unknown;
   reload: () => void;
 }
 
-function Keys({ name, keys, error, reload }: KeysProps) {
-  const [made, setMade] = useState<{ id: string; secret: string }>();
-  const [asked, setAsked] = useState<AccessKey>();
+function AccessKeys({ name, keys, error, reload }: AccessKeysProps) {
+  const [created, setCreated] = useState<{ id: string; secret: string }>();
+  const [keyToDelete, setKeyToDelete] = useState<AccessKey>();
   const [failure, setFailure] = useState<unknown>();
   const attempt = async (work: () => Promise<unknown>) => {
     setFailure(undefined);
@@ -85,22 +91,25 @@ function Keys({ name, keys, error, reload }: KeysProps) {
   return (
     <section aria-labelledby="keys">
       <h2 id="keys">Access keys</h2>
-      <Failure error={error ?? failure} />
-      {!keys && !error && <Waiting />}
+      <ErrorNotice error={error ?? failure} />
+      {!keys && !error && <Loading />}
       {keys && !keys.length && <p>No access keys. The user needs one to sign in or send requests.</p>}
       {keys && keys.length > 0 && (
-        <ul class="rights">
+        <ul class="permissions">
           {keys.map((key) => (
             <li key={key.id}>
               <span>
-                {key.id} {key.isActive ? <State kind="ok">active</State> : <State kind="warning">disabled</State>}
-                <span class="quiet small"> {key.lastUsed ? `last used ${when(key.lastUsed)}` : "never used"}</span>
+                {key.id} {key.isActive ? <Status kind="ok">active</Status> : <Status kind="warning">disabled</Status>}
+                <span class="muted small">
+                  {" "}
+                  {key.lastUsed ? `last used ${formatDateTime(key.lastUsed)}` : "never used"}
+                </span>
               </span>
               <span>
                 <button type="button" onClick={() => attempt(() => setActive(name, key.id, !key.isActive))}>
                   {key.isActive ? "Disable" : "Enable"}
                 </button>{" "}
-                <button type="button" class="danger" onClick={() => setAsked(key)}>
+                <button type="button" class="danger" onClick={() => setKeyToDelete(key)}>
                   Delete
                 </button>
               </span>
@@ -110,54 +119,54 @@ function Keys({ name, keys, error, reload }: KeysProps) {
       )}
       <button
         type="button"
-        onClick={() => attempt(async () => setMade(await createKey(name)))}
+        onClick={() => attempt(async () => setCreated(await createKey(name)))}
         disabled={!keys || keys.length >= 2}
       >
         New access key
       </button>
       {keys && keys.length >= 2 && (
-        <p class="quiet small">A user can have at most two access keys, which allows for key rotation.</p>
+        <p class="muted small">A user can have at most two access keys, which allows for key rotation.</p>
       )}
-      {made && (
-        <Dialog title={`New access key for ${name}`} onClose={() => setMade(undefined)}>
+      {created && (
+        <Dialog title={`New access key for ${name}`} onClose={() => setCreated(undefined)}>
           <p>
             <strong>The secret key is shown only once.</strong> Send both keys to the user over a secure channel.
           </p>
-          <Copied label="Access key" text={made.id} />
-          <Copied label="Secret key" text={made.secret} />
+          <CopyField label="Access key" text={created.id} />
+          <CopyField label="Secret key" text={created.secret} />
         </Dialog>
       )}
-      {asked && (
-        <Ask
-          title={`Delete access key ${asked.id}?`}
-          verb="Delete"
+      {keyToDelete && (
+        <ConfirmDialog
+          title={`Delete access key ${keyToDelete.id}?`}
+          confirmLabel="Delete"
           isDangerous
-          act={async () => {
-            await deleteKey(name, asked.id);
+          onConfirm={async () => {
+            await deleteKey(name, keyToDelete.id);
             reload();
           }}
-          onClose={() => setAsked(undefined)}
+          onClose={() => setKeyToDelete(undefined)}
         >
           <p>Clients that use this key lose access immediately. To test the effect first, disable the key.</p>
-        </Ask>
+        </ConfirmDialog>
       )}
     </section>
   );
 }
 
-async function rights(name: string) {
-  const [given, own, member, all] = await Promise.all([
-    attached(name),
-    inline(name),
-    groups(name),
-    policies().catch(() => []),
+async function loadPermissions(name: string) {
+  const [attached, inline, groups, all] = await Promise.all([
+    listAttachedPolicies(name),
+    listInlinePolicies(name),
+    listGroups(name),
+    listPolicies().catch(() => []),
   ]);
-  return { given, own, member, all };
+  return { attached, inline, groups, all };
 }
 
-function Rights({ name }: { name: string }) {
-  const { value, error, reload } = useLoad(() => rights(name), ["rights", name]);
-  const [chosen, setChosen] = useState("");
+function Permissions({ name }: { name: string }) {
+  const { value, error, reload } = useLoad(() => loadPermissions(name), ["rights", name]);
+  const [selectedArn, setSelectedArn] = useState("");
   const [failure, setFailure] = useState<unknown>();
   const [edited, setEdited] = useState<{ policy: string; text: string; isNew: boolean }>();
   const attempt = async (work: () => Promise<unknown>) => {
@@ -166,33 +175,37 @@ function Rights({ name }: { name: string }) {
   };
   const open = async (policy: string) => {
     setFailure(undefined);
-    await inlinePolicy(name, policy).then((text) => setEdited({ policy, text, isNew: false }), setFailure);
+    await getInlinePolicy(name, policy).then((text) => setEdited({ policy, text, isNew: false }), setFailure);
   };
-  const free = value?.all.filter(({ arn }) => !value.given.some((one) => one.arn === arn)) ?? [];
-  const fresh = {
+  const attachable = value?.all.filter(({ arn }) => !value.attached.some((candidate) => candidate.arn === arn)) ?? [];
+  const template = {
     Version: "2012-10-17",
     Statement: [{ Effect: "Allow", Action: "s3:GetObject", Resource: "arn:aws:s3:::BUCKET/*" }],
   };
   return (
-    <section aria-labelledby="rights">
-      <h2 id="rights">Permissions</h2>
-      <Failure error={error ?? failure} />
-      {!value && !error && <Waiting />}
+    <section aria-labelledby="permissions">
+      <h2 id="permissions">Permissions</h2>
+      <ErrorNotice error={error ?? failure} />
+      {!value && !error && <Loading />}
       {value && (
         <>
-          {value.given.length + value.own.length + value.member.length === 0 && (
+          {value.attached.length + value.inline.length + value.groups.length === 0 && (
             <p>No permissions yet. Attach a policy, or create an inline policy.</p>
           )}
-          <ul class="rights">
-            {value.given.map(({ name: policy, arn }) => (
+          <ul class="permissions">
+            {value.attached.map(({ name: policy, arn }) => (
               <li key={arn}>
                 <span>{policy}</span>
-                <button type="button" aria-label={`Remove ${policy}`} onClick={() => attempt(() => detach(name, arn))}>
+                <button
+                  type="button"
+                  aria-label={`Remove ${policy}`}
+                  onClick={() => attempt(() => detachPolicy(name, arn))}
+                >
                   Remove
                 </button>
               </li>
             ))}
-            {value.own.map((policy) => (
+            {value.inline.map((policy) => (
               <li key={policy}>
                 <span>{policy} (inline)</span>
                 <span>
@@ -202,32 +215,35 @@ function Rights({ name }: { name: string }) {
                   <button
                     type="button"
                     aria-label={`Remove ${policy}`}
-                    onClick={() => attempt(() => deleteInline(name, policy))}
+                    onClick={() => attempt(() => deleteInlinePolicy(name, policy))}
                   >
                     Remove
                   </button>
                 </span>
               </li>
             ))}
-            {value.member.map((group) => (
+            {value.groups.map((group) => (
               <li key={group}>
                 <span>Inherited from group {group}</span>
               </li>
             ))}
           </ul>
-          <div class="tools">
-            {free.length > 0 && (
+          <div class="toolbar">
+            {attachable.length > 0 && (
               <>
-                <Choice
+                <Select
                   label="Policy"
-                  value={chosen}
-                  choices={[["", "Select a policy"], ...free.map((one): [string, string] => [one.arn, one.name])]}
-                  onChoose={setChosen}
+                  value={selectedArn}
+                  options={[
+                    ["", "Select a policy"],
+                    ...attachable.map((candidate): [string, string] => [candidate.arn, candidate.name]),
+                  ]}
+                  onChange={setSelectedArn}
                 />
                 <button
                   type="button"
-                  disabled={!chosen}
-                  onClick={() => attempt(() => attach(name, chosen).then(() => setChosen("")))}
+                  disabled={!selectedArn}
+                  onClick={() => attempt(() => attachPolicy(name, selectedArn).then(() => setSelectedArn("")))}
                 >
                   Attach
                 </button>
@@ -235,7 +251,7 @@ function Rights({ name }: { name: string }) {
             )}
             <button
               type="button"
-              onClick={() => setEdited({ policy: "", text: JSON.stringify(fresh, null, 2), isNew: true })}
+              onClick={() => setEdited({ policy: "", text: JSON.stringify(template, null, 2), isNew: true })}
             >
               Create inline policy
             </button>
@@ -243,13 +259,13 @@ function Rights({ name }: { name: string }) {
         </>
       )}
       {edited && (
-        <Ask
+        <ConfirmDialog
           title={edited.isNew ? `New inline policy for ${name}` : `Edit ${edited.policy} for ${name}`}
-          verb="Save"
+          confirmLabel="Save"
           isWide
-          isMissing={!edited.policy}
-          act={async () => {
-            await putInline(name, edited.policy, edited.text);
+          isIncomplete={!edited.policy}
+          onConfirm={async () => {
+            await putInlinePolicy(name, edited.policy, edited.text);
             reload();
           }}
           onClose={() => setEdited(undefined)}
@@ -263,7 +279,7 @@ function Rights({ name }: { name: string }) {
             />
           )}
           <Field label="Policy" rows={14} value={edited.text} onInput={(text) => setEdited({ ...edited, text })} />
-        </Ask>
+        </ConfirmDialog>
       )}
     </section>
   );

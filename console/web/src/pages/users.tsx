@@ -1,38 +1,38 @@
 // The users that IAM knows.
 import { useState } from "preact/hooks";
-import { createUser, Locked, users } from "../lib/iam.ts";
-import { go, href } from "../lib/route.ts";
-import { when } from "../lib/words.ts";
-import { Ask } from "../ui/dialog.tsx";
+import { formatDateTime } from "../lib/format.ts";
+import { createUser, listUsers, SecretKeyRequired } from "../lib/iam.ts";
+import { href, navigate } from "../lib/route.ts";
+import { ErrorNotice, Field, Heading, Loading, Pager } from "../ui/components.tsx";
+import { ConfirmDialog } from "../ui/dialog.tsx";
 import { usePages } from "../ui/load.ts";
-import { Failure, Field, Heading, Pager, Waiting } from "../ui/parts.tsx";
 import { Unlock } from "../ui/unlock.tsx";
 import type { PageProps } from "./props.ts";
 
-export const WHY_LOCKED =
+export const UNLOCK_REASON =
   "Managing users and keys requires your secret key. The console does not store it, so enter it again after reloading the page.";
 
 export function Users({ me }: PageProps) {
-  const pages = usePages(users, ["users"]);
-  const [isMaking, setMaking] = useState(false);
+  const pages = usePages(listUsers, ["users"]);
+  const [isCreating, setCreating] = useState(false);
   const [name, setName] = useState("");
-  if (pages.error instanceof Locked) {
+  if (pages.error instanceof SecretKeyRequired) {
     return (
       <>
         <Heading>Users</Heading>
-        <Unlock why={WHY_LOCKED} onDone={pages.reload} />
+        <Unlock reason={UNLOCK_REASON} onDone={pages.reload} />
       </>
     );
   }
-  const act = async () => {
+  const onConfirm = async () => {
     await createUser(name.trim());
-    go("user", { name: name.trim() });
+    navigate("user", { name: name.trim() });
   };
   return (
     <>
       <Heading>Users</Heading>
-      <div class="tools">
-        <button type="button" class="main" onClick={() => setMaking(true)} disabled={!pages.value}>
+      <div class="toolbar">
+        <button type="button" class="primary" onClick={() => setCreating(true)} disabled={!pages.value}>
           New user
         </button>
         {!me.root && (
@@ -41,16 +41,16 @@ export function Users({ me }: PageProps) {
           </a>
         )}
       </div>
-      <Failure error={pages.error} retry={pages.reload} />
-      {!pages.value && !pages.error && <Waiting />}
+      <ErrorNotice error={pages.error} retry={pages.reload} />
+      {!pages.value && !pages.error && <Loading />}
       {pages.value && !pages.items.length && <p>There are no users besides root.</p>}
       {pages.items.length > 0 && (
-        <div class="scrolls">
+        <div class="scrollable">
           <table>
             <thead>
               <tr>
                 <th scope="col">Name</th>
-                <th scope="col" class="aside">
+                <th scope="col" class="wide-only">
                   Created
                 </th>
               </tr>
@@ -61,7 +61,7 @@ export function Users({ me }: PageProps) {
                   <th scope="row">
                     <a href={href("user", { name: user.name })}>{user.name}</a>
                   </th>
-                  <td class="aside">{when(user.created)}</td>
+                  <td class="wide-only">{formatDateTime(user.created)}</td>
                 </tr>
               ))}
             </tbody>
@@ -69,8 +69,14 @@ export function Users({ me }: PageProps) {
         </div>
       )}
       <Pager pages={pages} size={200} what="users" />
-      {isMaking && (
-        <Ask title="New user" verb="Create" act={act} onClose={() => setMaking(false)} isMissing={!name.trim()}>
+      {isCreating && (
+        <ConfirmDialog
+          title="New user"
+          confirmLabel="Create"
+          onConfirm={onConfirm}
+          onClose={() => setCreating(false)}
+          isIncomplete={!name.trim()}
+        >
           <Field
             label="Name"
             value={name}
@@ -79,7 +85,7 @@ export function Users({ me }: PageProps) {
             autofocus
             required
           />
-        </Ask>
+        </ConfirmDialog>
       )}
     </>
   );

@@ -1,8 +1,8 @@
 // A page that fails says so, and leaves the rest of the console as it is.
 import { Component, type ComponentChildren } from "preact";
-import { Failure } from "./parts.tsx";
+import { ErrorNotice } from "./components.tsx";
 
-export class Boundary extends Component<{ children: ComponentChildren }, { error?: unknown }> {
+export class ErrorBoundary extends Component<{ children: ComponentChildren }, { error?: unknown }> {
   override state: { error?: unknown } = {};
 
   static override getDerivedStateFromError(error: unknown) {
@@ -12,6 +12,6 @@ export class Boundary extends Component<{ children: ComponentChildren }, { error
   override render() {
     const { error } = this.state;
     if (!error) return this.props.children;
-    return <Failure error={error} retry={() => this.setState({ error: undefined })} />;
+    return <ErrorNotice error={error} retry={() => this.setState({ error: undefined })} />;
   }
 }

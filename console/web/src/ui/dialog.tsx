@@ -1,8 +1,8 @@
 // Questions. The browser's own dialog keeps the focus in it, and Escape closes it.
 import type { ComponentChildren } from "preact";
 import { useEffect, useId, useRef, useState } from "preact/hooks";
-import { Refusal } from "../lib/refusal.ts";
-import { Failure } from "./parts.tsx";
+import { ApiError } from "../lib/errors.ts";
+import { ErrorNotice } from "./components.tsx";
 
 interface DialogProps {
   title: string;
@@ -12,20 +12,20 @@ interface DialogProps {
 }
 
 export function Dialog({ title, onClose, children, isWide }: DialogProps) {
-  const place = useRef<HTMLDialogElement>(null);
+  const ref = useRef<HTMLDialogElement>(null);
   const id = useId();
   useEffect(() => {
     const opener = document.activeElement;
-    place.current?.showModal();
+    ref.current?.showModal();
     return () => {
       if (opener instanceof HTMLElement) opener.focus();
     };
   }, []);
   return (
-    <dialog ref={place} class={isWide ? "wide" : ""} aria-labelledby={id} onClose={onClose}>
+    <dialog ref={ref} class={isWide ? "wide" : ""} aria-labelledby={id} onClose={onClose}>
       <header>
         <h2 id={id}>{title}</h2>
-        <button type="button" class="plain" aria-label="Close" onClick={() => place.current?.close()}>
+        <button type="button" class="plain" aria-label="Close" onClick={() => ref.current?.close()}>
           ✕
         </button>
       </header>
@@ -34,18 +34,18 @@ export function Dialog({ title, onClose, children, isWide }: DialogProps) {
   );
 }
 
-interface AskProps {
+interface ConfirmDialogProps {
   title: string;
   /** What will happen. */
   children: ComponentChildren;
   /** What the button says that does it. */
-  verb: string;
+  confirmLabel: string;
   isDangerous?: boolean;
   /** Does it; what a refusal says can be overridden comes as options. */
-  act: (overridden: Record<string, true>) => Promise<void>;
+  onConfirm: (overrides: Record<string, true>) => Promise<void>;
   onClose: () => void;
   /** It cannot be done yet: something is not filled in. */
-  isMissing?: boolean;
+  isIncomplete?: boolean;
   isWide?: boolean;
 }
 
@@ -55,50 +55,63 @@ const OVERRIDES: Record<string, string> = {
 };
 
 /** Asks before something is done. A refusal that the user may override is shown with a box to tick. */
-export function Ask({ title, children, verb, isDangerous, act, onClose, isMissing, isWide }: AskProps) {
+export function ConfirmDialog({
+  title,
+  children,
+  confirmLabel,
+  isDangerous,
+  onConfirm,
+  onClose,
+  isIncomplete,
+  isWide,
+}: ConfirmDialogProps) {
   const [error, setError] = useState<unknown>();
   const [isBusy, setBusy] = useState(false);
-  const [overridden, setOverridden] = useState<Record<string, true>>({});
-  const [wanted, setWanted] = useState<string>();
+  const [overrides, setOverrides] = useState<Record<string, true>>({});
+  const [requiredOverride, setRequiredOverride] = useState<string>();
   const submit = async (event: Event) => {
     event.preventDefault();
     setBusy(true);
     setError(undefined);
     try {
-      await act(overridden);
+      await onConfirm(overrides);
       onClose();
-    } catch (refused) {
-      setError(refused);
-      if (refused instanceof Refusal) setWanted(refused.overriddenBy);
+    } catch (cause) {
+      setError(cause);
+      if (cause instanceof ApiError) setRequiredOverride(cause.overriddenBy);
     }
     setBusy(false);
   };
-  const tick = (isTicked: boolean) => {
-    const { [wanted ?? ""]: _, ...others } = overridden;
-    setOverridden(isTicked && wanted ? { ...others, [wanted]: true } : others);
+  const setOverride = (isChecked: boolean) => {
+    const { [requiredOverride ?? ""]: _, ...others } = overrides;
+    setOverrides(isChecked && requiredOverride ? { ...others, [requiredOverride]: true } : others);
   };
-  const isHeldBack = Boolean(wanted && !overridden[wanted]);
+  const needsOverride = Boolean(requiredOverride && !overrides[requiredOverride]);
   return (
     <Dialog title={title} onClose={onClose} {...(isWide && { isWide })}>
       <form onSubmit={submit}>
         {children}
-        <Failure error={error} />
-        {wanted && (
-          <label class="tick">
+        <ErrorNotice error={error} />
+        {requiredOverride && (
+          <label class="checkbox">
             <input
               type="checkbox"
-              checked={Boolean(overridden[wanted])}
-              onChange={(event) => tick(event.currentTarget.checked)}
+              checked={Boolean(overrides[requiredOverride])}
+              onChange={(event) => setOverride(event.currentTarget.checked)}
             />
-            {OVERRIDES[wanted] ?? wanted}
+            {OVERRIDES[requiredOverride] ?? requiredOverride}
           </label>
         )}
         <div class="actions">
           <button type="button" onClick={onClose}>
             Cancel
           </button>
-          <button type="submit" class={isDangerous ? "danger" : "main"} disabled={isBusy || isMissing || isHeldBack}>
-            {isBusy ? "Please wait…" : verb}
+          <button
+            type="submit"
+            class={isDangerous ? "danger" : "primary"}
+            disabled={isBusy || isIncomplete || needsOverride}
+          >
+            {isBusy ? "Please wait…" : confirmLabel}
           </button>
         </div>
       </form>

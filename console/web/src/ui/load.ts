@@ -11,45 +11,45 @@ export interface Loaded<T> {
 }
 
 /** Asks whenever an input changes, and every so many ms if that is given; not while nobody looks. */
-export function useLoad<T>(load: (signal: AbortSignal) => Promise<T>, inputs: Inputs, everyMs = 0): Loaded<T> {
-  const [state, setState] = useState<{ of: string; value?: T; error?: unknown; isLoading: boolean }>({
-    of: "",
+export function useLoad<T>(load: (signal: AbortSignal) => Promise<T>, inputs: Inputs, intervalMs = 0): Loaded<T> {
+  const [state, setState] = useState<{ key: string; value?: T; error?: unknown; isLoading: boolean }>({
+    key: "",
     isLoading: true,
   });
   const [attempt, setAttempt] = useState(0);
-  const of = JSON.stringify(inputs);
+  const key = JSON.stringify(inputs);
   useEffect(() => {
-    const stop = new AbortController();
+    const controller = new AbortController();
     let timer: ReturnType<typeof setTimeout> | undefined;
-    const ask = async () => {
+    const poll = async () => {
       timer = undefined;
       if (!document.hidden) {
-        setState((before) => (before.of === of ? { ...before, isLoading: true } : { of, isLoading: true }));
+        setState((previous) => (previous.key === key ? { ...previous, isLoading: true } : { key, isLoading: true }));
         try {
-          const value = await load(stop.signal);
-          if (!stop.signal.aborted) setState({ of, value, isLoading: false });
+          const value = await load(controller.signal);
+          if (!controller.signal.aborted) setState({ key, value, isLoading: false });
         } catch (error) {
-          if (!stop.signal.aborted) setState((before) => ({ ...before, of, error, isLoading: false }));
+          if (!controller.signal.aborted) setState((previous) => ({ ...previous, key, error, isLoading: false }));
         }
       }
-      if (everyMs && !stop.signal.aborted) timer = setTimeout(ask, everyMs);
+      if (intervalMs && !controller.signal.aborted) timer = setTimeout(poll, intervalMs);
     };
-    const seen = () => {
+    const onVisible = () => {
       if (!document.hidden && timer) {
         clearTimeout(timer);
-        void ask();
+        void poll();
       }
     };
-    void ask();
-    document.addEventListener("visibilitychange", seen);
+    void poll();
+    document.addEventListener("visibilitychange", onVisible);
     return () => {
-      stop.abort();
+      controller.abort();
       clearTimeout(timer);
-      document.removeEventListener("visibilitychange", seen);
+      document.removeEventListener("visibilitychange", onVisible);
     };
-  }, [of, attempt, everyMs]);
+  }, [key, attempt, intervalMs]);
   const reload = useCallback(() => setAttempt((count) => count + 1), []);
-  const isCurrent = state.of === of;
+  const isCurrent = state.key === key;
   return {
     value: isCurrent ? state.value : undefined,
     error: isCurrent ? state.error : undefined,
@@ -68,31 +68,34 @@ export interface Pages<T> extends Loaded<Page<T>> {
 
 /** A list that is too long for one answer. It begins anew when an input changes. */
 export function usePages<T>(load: (token: string | undefined) => Promise<Page<T>>, inputs: Inputs): Pages<T> {
-  const of = JSON.stringify(inputs);
-  const [place, setPlace] = useState<{ of: string; tokens: (string | undefined)[] }>({ of, tokens: [undefined] });
-  const tokens = place.of === of ? place.tokens : [undefined];
-  const loaded = useLoad(() => load(tokens.at(-1)), [of, tokens]);
+  const key = JSON.stringify(inputs);
+  const [position, setPosition] = useState<{ key: string; tokens: (string | undefined)[] }>({
+    key,
+    tokens: [undefined],
+  });
+  const tokens = position.key === key ? position.tokens : [undefined];
+  const loaded = useLoad(() => load(tokens.at(-1)), [key, tokens]);
   const { value } = loaded;
   return {
     ...loaded,
     items: value?.items ?? [],
     page: tokens.length - 1,
-    next: value?.next ? () => setPlace({ of, tokens: [...tokens, value.next] }) : undefined,
-    previous: tokens.length > 1 ? () => setPlace({ of, tokens: tokens.slice(0, -1) }) : undefined,
+    next: value?.next ? () => setPosition({ key, tokens: [...tokens, value.next] }) : undefined,
+    previous: tokens.length > 1 ? () => setPosition({ key, tokens: tokens.slice(0, -1) }) : undefined,
   };
 }
 
 /** The value, when it has not changed for a moment: nobody asks the gateway for every letter that is typed. */
-export function useSettled<T>(value: T, ms = 250): T {
-  const [settled, setSettled] = useState(value);
-  const first = useRef(true);
+export function useDebounced<T>(value: T, ms = 250): T {
+  const [debounced, setDebounced] = useState(value);
+  const isFirstRender = useRef(true);
   useEffect(() => {
-    if (first.current) {
-      first.current = false;
+    if (isFirstRender.current) {
+      isFirstRender.current = false;
       return;
     }
-    const timer = setTimeout(() => setSettled(value), ms);
+    const timer = setTimeout(() => setDebounced(value), ms);
     return () => clearTimeout(timer);
   }, [value, ms]);
-  return settled;
+  return debounced;
 }

@@ -2,9 +2,9 @@
 import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
 import { session, unlock } from "../lib/session.ts";
-import { Failure, Field } from "./parts.tsx";
+import { ErrorNotice, Field } from "./components.tsx";
 
-export function Unlock({ why, onDone }: { why: ComponentChildren; onDone: () => void }) {
+export function Unlock({ reason, onDone }: { reason: ComponentChildren; onDone: () => void }) {
   const [secret, setSecret] = useState("");
   const [error, setError] = useState<unknown>();
   const submit = async (event: Event) => {
@@ -15,7 +15,7 @@ export function Unlock({ why, onDone }: { why: ComponentChildren; onDone: () => 
   };
   return (
     <form class="unlock" onSubmit={submit}>
-      <p>{why}</p>
+      <p>{reason}</p>
       <Field
         label={`Secret key for ${session.value?.accessKey ?? ""}`}
         type="password"
@@ -24,8 +24,8 @@ export function Unlock({ why, onDone }: { why: ComponentChildren; onDone: () => 
         onInput={setSecret}
         required
       />
-      <Failure error={error} />
-      <button type="submit" class="main">
+      <ErrorNotice error={error} />
+      <button type="submit" class="primary">
         Continue
       </button>
     </form>

@@ -23,30 +23,30 @@ function freePort() {
 
 /** Starts it, and resolves when it serves. It ends with this process, whatever happens to that. */
 export async function start(program, options = []) {
-  const folder = await mkdtemp(join(tmpdir(), "tenfour-console-"));
+  const directory = await mkdtemp(join(tmpdir(), "tenfour-console-"));
   const [s3, console] = [await freePort(), await freePort()];
-  const data = join(folder, "data");
-  const at = ["--s3", `127.0.0.1:${s3}`, "--console-listen", `127.0.0.1:${console}`];
-  const child = spawn(program, ["up", "--data", data, ...at, "--end-with-stdin", ...options], {
+  const data = join(directory, "data");
+  const listenOptions = ["--s3", `127.0.0.1:${s3}`, "--console-listen", `127.0.0.1:${console}`];
+  const child = spawn(program, ["up", "--data", data, ...listenOptions, "--end-with-stdin", ...options], {
     stdio: ["pipe", "pipe", "pipe"],
     env: { ...env, TENFOUR_ACCESS_KEY: KEYS.access, TENFOUR_SECRET_KEY: KEYS.secret },
   });
-  let said = "";
-  const ended = new Promise((resolve) => child.on("exit", resolve));
+  let output = "";
+  const exited = new Promise((resolve) => child.on("exit", resolve));
   await new Promise((resolve, reject) => {
-    const fail = (why) => reject(new Error(`tenfour up ${why}:\n${said}`));
+    const fail = (reason) => reject(new Error(`tenfour up ${reason}:\n${output}`));
     const timer = setTimeout(() => fail("was not ready within a minute"), READY_MS);
-    const hear = (text) => {
-      said += text;
-      if (said.includes("tenfour is up")) resolve(clearTimeout(timer));
+    const onOutput = (text) => {
+      output += text;
+      if (output.includes("tenfour is up")) resolve(clearTimeout(timer));
     };
-    child.stdout.on("data", hear);
-    child.stderr.on("data", hear);
+    child.stdout.on("data", onOutput);
+    child.stderr.on("data", onOutput);
     child.on("error", (error) => fail(error.message));
     child.on("exit", (status) => fail(`exited with status ${status}`));
   }).catch(async (error) => {
     child.stdin.end();
-    await rm(folder, { recursive: true, force: true });
+    await rm(directory, { recursive: true, force: true });
     throw error;
   });
   return {
@@ -55,8 +55,8 @@ export async function start(program, options = []) {
     signal: (name, signal) => signalProcess(data, name, signal),
     stop: async () => {
       child.stdin.end();
-      await ended;
-      await rm(folder, { recursive: true, force: true });
+      await exited;
+      await rm(directory, { recursive: true, force: true });
     },
   };
 }
@@ -65,25 +65,25 @@ export async function start(program, options = []) {
 async function signalProcess(data, name, signal) {
   for (const id of (await readdir("/proc")).filter((entry) => /^\d+$/.test(entry))) {
     const line = await readFile(`/proc/${id}/cmdline`, "utf8").catch(() => "");
-    const words = line.split("\0");
-    if (words.some((word) => word.startsWith(`${data}/${name}/`))) return kill(Number(id), signal);
+    const args = line.split("\0");
+    if (args.some((word) => word.startsWith(`${data}/${name}/`))) return kill(Number(id), signal);
   }
   throw new Error(`the cluster has no process named ${name}`);
 }
 
-export async function browse() {
-  const places = (env.PATH ?? "")
+export async function launchBrowser() {
+  const candidates = (env.PATH ?? "")
     .split(delimiter)
-    .flatMap((folder) => ["chromium", "google-chrome"].map((name) => join(folder, name)));
-  const executablePath = env.CHROMIUM ?? places.find(existsSync);
+    .flatMap((directory) => ["chromium", "google-chrome"].map((name) => join(directory, name)));
+  const executablePath = env.CHROMIUM ?? candidates.find(existsSync);
   if (!executablePath) throw new Error("the test needs Chromium; on Debian: sudo apt-get install chromium");
   // It is to reach for nothing but the cluster.
-  const quiet = [
+  const offlineFlags = [
     "--disable-background-networking",
     "--disable-component-update",
     "--disable-sync",
     "--disable-quic",
     "--no-first-run",
   ];
-  return chromium.launch({ executablePath, args: ["--disable-gpu", ...quiet] });
+  return chromium.launch({ executablePath, args: ["--disable-gpu", ...offlineFlags] });
 }

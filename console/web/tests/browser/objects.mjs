@@ -13,7 +13,7 @@ export function objectSteps(page, cluster) {
   };
   const setVersioning = (status) =>
     s3("PUT", "?versioning", {}, `<VersioningConfiguration><Status>${status}</Status></VersioningConfiguration>`);
-  const open = (place) => page.evaluate((hash) => location.assign(`#/${hash}`), place);
+  const open = (route) => page.evaluate((hash) => location.assign(`#/${hash}`), route);
   const button = (name, within = page) => within.getByRole("button", { name, exact: true });
   const dialog = () => page.getByRole("dialog");
   const askToRestore = async (key) => {
@@ -21,8 +21,8 @@ export function objectSteps(page, cluster) {
     await page.getByRole("heading", { name: key, level: 1 }).waitFor();
     await button("Restore").first().click();
   };
-  const confirm = async (verb) => {
-    await button(verb, dialog()).click();
+  const confirm = async (confirmLabel) => {
+    await button(confirmLabel, dialog()).click();
     await dialog().waitFor({ state: "detached" });
   };
   return {

@@ -1,51 +1,51 @@
 // Small parts that all pages are made of.
 import type { ComponentChildren } from "preact";
 import { useEffect, useId, useRef } from "preact/hooks";
-import { inWords } from "../lib/refusal.ts";
+import { errorMessage } from "../lib/errors.ts";
 import { Store, useStore } from "../lib/store.ts";
 import type { Pages } from "./load.ts";
 
 type Children = { children?: ComponentChildren };
 
 /** What was done, for who sees it and for who hears it. */
-const said = new Store<{ text: string; number: number } | undefined>(undefined);
-let sayings = 0;
+const toast = new Store<{ text: string; number: number } | undefined>(undefined);
+let toastCount = 0;
 
-export function say(text: string): void {
-  const number = ++sayings;
-  said.value = { text, number };
+export function showToast(text: string): void {
+  const number = ++toastCount;
+  toast.value = { text, number };
   setTimeout(() => {
-    if (said.value?.number === number) said.value = undefined;
+    if (toast.value?.number === number) toast.value = undefined;
   }, 8000);
 }
 
-export function Said() {
-  const now = useStore(said);
+export function Toast() {
+  const current = useStore(toast);
   return (
-    <div class="said" role="status">
-      {now && <p key={now.number}>{now.text}</p>}
+    <div class="toast" role="status">
+      {current && <p key={current.number}>{current.text}</p>}
     </div>
   );
 }
 
 /** The page's heading. It takes the focus when the page is new, so that screen readers begin there. */
 export function Heading({ children }: Children) {
-  const place = useRef<HTMLHeadingElement>(null);
+  const ref = useRef<HTMLHeadingElement>(null);
   useEffect(() => {
-    place.current?.focus({ preventScroll: true });
+    ref.current?.focus({ preventScroll: true });
   }, []);
   return (
-    <h1 ref={place} tabIndex={-1}>
+    <h1 ref={ref} tabIndex={-1}>
       {children}
     </h1>
   );
 }
 
-export function Failure({ error, retry }: { error: unknown; retry?: () => void }) {
+export function ErrorNotice({ error, retry }: { error: unknown; retry?: () => void }) {
   if (!error) return null;
   return (
-    <div class="notice bad" role="alert">
-      <p>{inWords(error)}</p>
+    <div class="notice error" role="alert">
+      <p>{errorMessage(error)}</p>
       {retry && (
         <button type="button" onClick={retry}>
           Try again
@@ -55,23 +55,23 @@ export function Failure({ error, retry }: { error: unknown; retry?: () => void }
   );
 }
 
-export function Waiting({ what = "Loading" }: { what?: string }) {
+export function Loading({ what = "Loading" }: { what?: string }) {
   return (
-    <p class="quiet waiting" role="status">
+    <p class="muted waiting" role="status">
       {what}…
     </p>
   );
 }
 
 type Kind = "ok" | "warning" | "critical" | "plain";
-const SIGNS: Record<Kind, string> = { ok: "✓", warning: "!", critical: "✕", plain: "·" };
+const ICONS: Record<Kind, string> = { ok: "✓", warning: "!", critical: "✕", plain: "·" };
 
 /** A state: a sign and a word, since colours alone say nothing to some. */
-export function State({ kind, children }: Children & { kind: Kind }) {
+export function Status({ kind, children }: Children & { kind: Kind }) {
   return (
     <span class={`state ${kind}`}>
-      <span class="sign" aria-hidden="true">
-        {SIGNS[kind]}
+      <span class="icon" aria-hidden="true">
+        {ICONS[kind]}
       </span>
       {children}
     </span>
@@ -79,12 +79,12 @@ export function State({ kind, children }: Children & { kind: Kind }) {
 }
 
 /** How full something is, 0 to 100. */
-export function Bar({ percent, label }: { percent: number; label: string }) {
-  const full = Math.min(100, Math.max(0, percent));
-  const kind = full >= 90 ? "critical" : full >= 80 ? "warning" : "";
+export function UsageBar({ percent, label }: { percent: number; label: string }) {
+  const width = Math.min(100, Math.max(0, percent));
+  const kind = width >= 90 ? "critical" : width >= 80 ? "warning" : "";
   return (
-    <span class={`level ${kind}`} role="img" aria-label={label} title={label}>
-      <span style={{ width: `${full}%` }} />
+    <span class={`usage-bar ${kind}`} role="img" aria-label={label} title={label}>
+      <span style={{ width: `${width}%` }} />
     </span>
   );
 }
@@ -106,24 +106,24 @@ interface FieldProps {
   list?: string[];
 }
 
-export function Field({ label, value, onInput, hint, rows, list, autofocus, ...more }: FieldProps) {
+export function Field({ label, value, onInput, hint, rows, list, autofocus, ...rest }: FieldProps) {
   const id = useId();
-  const place = useRef<HTMLInputElement>(null);
+  const ref = useRef<HTMLInputElement>(null);
   useEffect(() => {
-    if (autofocus) place.current?.focus();
+    if (autofocus) ref.current?.focus();
   }, [autofocus]);
   // The types of Preact know which attributes each type of input has, and not that the type may vary.
   const common: Record<string, unknown> = { id, value, autocapitalize: "off", autocorrect: "off", spellcheck: false };
   if (hint) common["aria-describedby"] = `${id}-hint`;
   if (list?.length) common.list = `${id}-list`;
-  if (!rows) Object.assign(common, more);
+  if (!rows) Object.assign(common, rest);
   return (
     <div class="field">
       <label for={id}>{label}</label>
       {rows ? (
         <textarea rows={rows} onInput={(event) => onInput(event.currentTarget.value)} {...common} />
       ) : (
-        <input ref={place} onInput={(event) => onInput(event.currentTarget.value)} {...common} />
+        <input ref={ref} onInput={(event) => onInput(event.currentTarget.value)} {...common} />
       )}
       {hint && (
         <p class="hint" id={`${id}-hint`}>
@@ -132,8 +132,8 @@ export function Field({ label, value, onInput, hint, rows, list, autofocus, ...m
       )}
       {list && list.length > 0 && (
         <datalist id={`${id}-list`}>
-          {list.map((one) => (
-            <option key={one} value={one} />
+          {list.map((option) => (
+            <option key={option} value={option} />
           ))}
         </datalist>
       )}
@@ -141,23 +141,23 @@ export function Field({ label, value, onInput, hint, rows, list, autofocus, ...m
   );
 }
 
-interface ChoiceProps {
+interface SelectProps {
   label: string;
   value: string;
   /** Values, and what is shown for them. */
-  choices: [string, string][];
-  onChoose: (value: string) => void;
+  options: [string, string][];
+  onChange: (value: string) => void;
 }
 
-export function Choice({ label, value, choices, onChoose }: ChoiceProps) {
+export function Select({ label, value, options, onChange }: SelectProps) {
   const id = useId();
   return (
     <div class="field">
       <label for={id}>{label}</label>
-      <select id={id} value={value} onChange={(event) => onChoose(event.currentTarget.value)}>
-        {choices.map(([one, words]) => (
-          <option key={one} value={one}>
-            {words}
+      <select id={id} value={value} onChange={(event) => onChange(event.currentTarget.value)}>
+        {options.map(([option, text]) => (
+          <option key={option} value={option}>
+            {text}
           </option>
         ))}
       </select>
@@ -184,22 +184,22 @@ export function Pager({ pages, size, what }: { pages: Pages<unknown>; size: numb
 }
 
 /** Text to be copied. The clipboard's API is there on secure origins alone. */
-export function Copied({ label, text, rows }: { label: string; text: string; rows?: number }) {
+export function CopyField({ label, text, rows }: { label: string; text: string; rows?: number }) {
   const id = useId();
-  const place = useRef<HTMLTextAreaElement & HTMLInputElement>(null);
+  const ref = useRef<HTMLTextAreaElement & HTMLInputElement>(null);
   const copy = async () => {
-    place.current?.select();
-    const isDone = await (navigator.clipboard?.writeText(text).then(() => true) ?? Promise.resolve(false)).catch(
+    ref.current?.select();
+    const isCopied = await (navigator.clipboard?.writeText(text).then(() => true) ?? Promise.resolve(false)).catch(
       () => false,
     );
-    say(isDone || document.execCommand("copy") ? "Copied." : "Press Ctrl+C to copy the selected text.");
+    showToast(isCopied || document.execCommand("copy") ? "Copied." : "Press Ctrl+C to copy the selected text.");
   };
-  const shared = { id, ref: place, readOnly: true, value: text };
+  const common = { id, ref: ref, readOnly: true, value: text };
   return (
     <div class="field">
       <label for={id}>{label}</label>
-      <div class="copied">
-        {rows ? <textarea rows={rows} {...shared} /> : <input {...shared} />}
+      <div class="copy-field">
+        {rows ? <textarea rows={rows} {...common} /> : <input {...common} />}
         <button type="button" onClick={copy}>
           Copy
         </button>

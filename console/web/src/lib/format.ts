@@ -2,7 +2,7 @@
 
 const UNITS = ["bytes", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
 
-export function bytes(count: number): string {
+export function formatBytes(count: number): string {
   let unit = 0;
   let value = count;
   while (value >= 1024 && unit < UNITS.length - 1) {
@@ -13,45 +13,46 @@ export function bytes(count: number): string {
   return `${value < 10 ? value.toFixed(1) : Math.round(value)} ${UNITS[unit]}`;
 }
 
-export const count = (value: number): string => value.toLocaleString("en-US");
+export const formatCount = (value: number): string => value.toLocaleString("en-US");
 
-export const counted = (value: number, one: string, many = `${one}s`): string =>
-  `${count(value)} ${value === 1 ? one : many}`;
+export const pluralize = (value: number, singular: string, plural = `${singular}s`): string =>
+  `${formatCount(value)} ${value === 1 ? singular : plural}`;
 
 /** A length of time, rounded up as a promise should be. */
-export function duration(seconds: number): string {
-  if (seconds < 90) return counted(Math.max(1, Math.ceil(seconds)), "second");
-  if (seconds < 5400) return counted(Math.ceil(seconds / 60), "minute");
-  if (seconds < 172_800) return counted(Math.ceil(seconds / 3600), "hour");
-  return counted(Math.ceil(seconds / 86_400), "day");
+export function formatDuration(seconds: number): string {
+  if (seconds < 90) return pluralize(Math.max(1, Math.ceil(seconds)), "second");
+  if (seconds < 5400) return pluralize(Math.ceil(seconds / 60), "minute");
+  if (seconds < 172_800) return pluralize(Math.ceil(seconds / 3600), "hour");
+  return pluralize(Math.ceil(seconds / 86_400), "day");
 }
 
-export function latency(seconds: number | null | undefined): string {
+export function formatLatency(seconds: number | null | undefined): string {
   if (seconds === null || seconds === undefined) return "–";
   const ms = seconds * 1000;
   if (ms < 10) return `${ms.toFixed(1)} ms`;
   return ms < 1000 ? `${Math.round(ms)} ms` : `${(ms / 1000).toFixed(1)} s`;
 }
 
-export const rate = (value: number): string => (value > 0 && value < 10 ? value.toFixed(1) : count(Math.round(value)));
+export const formatRate = (value: number): string =>
+  value > 0 && value < 10 ? value.toFixed(1) : formatCount(Math.round(value));
 
 const DAY: Intl.DateTimeFormatOptions = { day: "numeric", month: "short", year: "numeric" };
 const MINUTE: Intl.DateTimeFormatOptions = { hour: "2-digit", minute: "2-digit", hour12: false };
 
-export function when(date: Date | undefined): string {
+export function formatDateTime(date: Date | undefined): string {
   if (!date || Number.isNaN(date.getTime())) return "–";
   return date.toLocaleString("en-GB", { ...DAY, ...MINUTE });
 }
 
 /** For a promise: with the day of the week, without the year. */
-export const until = (date: Date): string =>
+export const formatExpiry = (date: Date): string =>
   date.toLocaleString("en-GB", { weekday: "long", day: "numeric", month: "long", ...MINUTE });
 
-export const clock = (date: Date): string =>
+export const formatTime = (date: Date): string =>
   date.toLocaleTimeString("en-GB", { hour12: false, hour: "2-digit", minute: "2-digit", second: "2-digit" });
 
 /** The last part of a key. */
-export function nameOf(key: string): string {
+export function baseName(key: string): string {
   const parts = key.split("/");
   return parts.pop() || `${parts.pop() ?? ""}/`;
 }

@@ -1,7 +1,7 @@
 // Whether somebody may do something, and what says so.
 import { useState } from "preact/hooks";
-import { type Explained, explain, type Whoami } from "../lib/admin.ts";
-import { Failure, Field, State } from "../ui/parts.tsx";
+import { type AccessDecision, explainAccess, type Whoami } from "../lib/admin.ts";
+import { ErrorNotice, Field, Status } from "../ui/components.tsx";
 
 const ACTIONS = [
   "s3:GetObject",
@@ -13,38 +13,39 @@ const ACTIONS = [
   "s3:DeleteBucket",
 ];
 /** What is asked of the bucket itself, not of an object in it. */
-const isOfBucket = (action: string): boolean => /Bucket/.test(action);
+const isBucketAction = (action: string): boolean => /Bucket/.test(action);
 
-export function Explain({ bucket, me }: { bucket: string; me: Whoami }) {
+export function AccessCheck({ bucket, me }: { bucket: string; me: Whoami }) {
   const [user, setUser] = useState(me.root ? "" : me.user);
   const [action, setAction] = useState("s3:GetObject");
   const [key, setKey] = useState("");
-  const [told, setTold] = useState<Explained>();
+  const [decision, setDecision] = useState<AccessDecision>();
   const [error, setError] = useState<unknown>();
-  const resource = `arn:aws:s3:::${bucket}${isOfBucket(action) ? "" : `/${key || "*"}`}`;
+  const resource = `arn:aws:s3:::${bucket}${isBucketAction(action) ? "" : `/${key || "*"}`}`;
   const submit = async (event: Event) => {
     event.preventDefault();
     setError(undefined);
-    setTold(undefined);
-    await explain(user, action, resource).then(setTold, setError);
+    setDecision(undefined);
+    await explainAccess(user, action, resource).then(setDecision, setError);
   };
   return (
     <section aria-labelledby="explain">
       <h2 id="explain">Check access</h2>
-      <form class="tools" onSubmit={submit}>
+      <form class="toolbar" onSubmit={submit}>
         <Field label="User or access key" value={user} onInput={setUser} required />
         <Field label="Action" value={action} onInput={setAction} list={ACTIONS} required />
-        {!isOfBucket(action) && <Field label="Key" value={key} onInput={setKey} placeholder="any" />}
+        {!isBucketAction(action) && <Field label="Key" value={key} onInput={setKey} placeholder="any" />}
         <button type="submit">Explain</button>
       </form>
-      <Failure error={error} />
-      {told && (
+      <ErrorNotice error={error} />
+      {decision && (
         <div class="notice" role="status">
           <p>
-            <State kind={told.allowed ? "ok" : "critical"}>{told.allowed ? "Allowed" : "Denied"}</State> {told.reason}
+            <Status kind={decision.allowed ? "ok" : "critical"}>{decision.allowed ? "Allowed" : "Denied"}</Status>{" "}
+            {decision.reason}
           </p>
-          <p class="small quiet">
-            {told.principal}, {told.action}, {told.resource}
+          <p class="small muted">
+            {decision.principal}, {decision.action}, {decision.resource}
           </p>
         </div>
       )}

@@ -1,0 +1,121 @@
+// Signed requests to the gateway that serves this page.
+
+import { isAddressable, s3Path } from "./encode.ts";
+import { ApiError, fetchGateway, parseError } from "./errors.ts";
+import { currentSession, now, rethrowAndCheckSession, session, signInInfo } from "./session.ts";
+import {
+  canonicalQuery,
+  type Keys,
+  presignUrl,
+  type Scope,
+  type Service,
+  sha256Hex,
+  signHeaders,
+  UNSIGNED,
+} from "./sign.ts";
+
+export interface ApiRequest {
+  method?: string;
+  bucket?: string;
+  key?: string;
+  query?: Record<string, string | undefined>;
+  headers?: Record<string, string>;
+  body?: string | Blob;
+  signal?: AbortSignal;
+}
+
+export interface SignedRequest {
+  method: string;
+  url: string;
+  headers: Record<string, string>;
+}
+
+const queryPairs = (query: ApiRequest["query"]): [string, string][] =>
+  Object.entries(query ?? {}).filter((pair): pair is [string, string] => pair[1] !== undefined);
+
+/** Browsers cannot ask for every key. */
+function assertAddressable(key: string | undefined): void {
+  if (key !== undefined && !isAddressable(key)) {
+    throw new ApiError(
+      "UnreachableKey",
+      "Browsers remove “.” and “..” from URLs, so the console cannot open this key. Use another client, such as aws s3 cp.",
+      400,
+    );
+  }
+}
+
+async function signRequest(request: ApiRequest, service: Service, path: string): Promise<SignedRequest> {
+  const { keys, region } = await currentSession();
+  const method = request.method ?? "GET";
+  const query = queryPairs(request.query);
+  const payload = request.body instanceof Blob ? UNSIGNED : sha256Hex(request.body ?? "");
+  const scope: Scope = { keys, region, service, now: now() };
+  const headers = signHeaders(scope, { method, host: location.host, path, query }, request.headers ?? {}, payload);
+  return { method, url: query.length ? `${path}?${canonicalQuery(query)}` : path, headers };
+}
+
+async function send(request: ApiRequest, { method, url, headers }: SignedRequest): Promise<Response> {
+  const init: RequestInit = { method, headers };
+  if (request.body !== undefined) init.body = request.body;
+  if (request.signal) init.signal = request.signal;
+  const response = await fetchGateway(url, init);
+  if (response.ok) return response;
+  throw parseError(response.status, method === "HEAD" ? "" : await response.text());
+}
+
+/** How a request of S3 is sent, for who sends it otherwise. */
+export async function signS3Request(request: ApiRequest): Promise<SignedRequest> {
+  assertAddressable(request.key);
+  return signRequest(request, "s3", s3Path(request.bucket, request.key));
+}
+
+export async function s3(request: ApiRequest): Promise<Response> {
+  return send(request, await signS3Request(request)).catch(rethrowAndCheckSession);
+}
+
+/** The cluster's own API. */
+export async function admin<T>(path: string, body?: unknown, signal?: AbortSignal): Promise<T> {
+  const [name, query] = path.split("?");
+  const request: ApiRequest = { query: Object.fromEntries(new URLSearchParams(query ?? "")) };
+  if (signal) request.signal = signal;
+  if (body !== undefined) {
+    request.method = "POST";
+    request.headers = { "content-type": "application/json" };
+    request.body = JSON.stringify(body);
+  }
+  const response = await send(request, await signRequest(request, "tenfour", `/-/admin/v1/${name}`)).catch(
+    rethrowAndCheckSession,
+  );
+  return (await response.json()) as T;
+}
+
+export interface ObjectRef {
+  bucket: string;
+  key: string;
+  query?: ApiRequest["query"];
+}
+
+function presign(keys: Keys | undefined, host: string, target: ObjectRef, seconds: number): string {
+  assertAddressable(target.key);
+  if (!keys) throw new ApiError("SignedOut", "You are signed out.", 403);
+  const scope: Scope = { keys, region: session.value?.region ?? "us-east-1", service: "s3", now: now() };
+  const request = { method: "GET", host, path: s3Path(target.bucket, target.key), query: queryPairs(target.query) };
+  return presignUrl(scope, request, seconds);
+}
+
+/** An address in this origin, for images, videos and downloads: good for an hour, or as long as the session. */
+export const sameOriginLink = (target: ObjectRef): string => presign(session.value?.keys, location.host, target, 3600);
+
+/** Where S3 is served to everybody. */
+export function s3Endpoint(): { origin: string; host: string } {
+  const s3 = signInInfo.value?.s3;
+  if (!s3) return { origin: location.origin, host: location.host };
+  const { origin, host } = new URL(`${s3.tls ? "https" : "http"}://${location.hostname}:${s3.port}`);
+  return { origin, host };
+}
+
+/** An address by which anybody can GET an object for so many seconds. */
+export function shareLink(target: ObjectRef, seconds: number, keys: Keys): string {
+  const { origin, host } = s3Endpoint();
+  return origin + presign(keys, host, target, seconds);
+}

@@ -1,0 +1,158 @@
+// What can be done with a node in the state that it is in. Each deed says first what will happen.
+import { useState } from "preact/hooks";
+import { type Cluster, type Node, type NodeAction, updateNode } from "../lib/admin.ts";
+import { formatBytes } from "../lib/format.ts";
+import { Select, showToast } from "../ui/components.tsx";
+import { ConfirmDialog } from "../ui/dialog.tsx";
+import { nodeUsage } from "./hosts.tsx";
+
+interface ActionSpec {
+  action: NodeAction;
+  /** On the button. */
+  confirmLabel: string;
+  title: string;
+  /** Beside it: when one wants it. */
+  hint: string;
+  /** In the question: what will happen. */
+  confirmation: string;
+  isDangerous?: boolean;
+  options?: Record<string, unknown>;
+}
+
+export function availableActions(node: Node): ActionSpec[] {
+  const usedBytes = formatBytes(nodeUsage(node).used);
+  const remove: ActionSpec = {
+    action: "remove",
+    confirmLabel: "Remove permanently",
+    title: `Permanently remove node ${node.id}?`,
+    hint: "Use this if the node and its disks are permanently lost.",
+    confirmation: `Node ${node.id} is permanently removed from the cluster, and its data (${usedBytes}) is rebuilt immediately from the other nodes. The request is rejected if objects would be lost.`,
+    isDangerous: true,
+    // What it held is being rebuilt already: it goes when nothing needs it.
+    options: node.targets.every((disk) => disk.state === "lost") ? {} : { force: true },
+  };
+  const drain: ActionSpec = {
+    action: "drain",
+    confirmLabel: "Drain",
+    title: `Drain node ${node.id}?`,
+    hint: "Move all its data to other nodes, before decommissioning or long maintenance.",
+    confirmation: `The data on node ${node.id} (${usedBytes}) moves to the other nodes. The node keeps serving until the move completes, so clients are not affected. You can then remove the node or cancel the drain.`,
+  };
+  const replace: ActionSpec = {
+    action: "replace",
+    confirmLabel: "Replace with a new node",
+    title: `Replace node ${node.id}?`,
+    hint: "Copy its data directly to a new node.",
+    confirmation: `The data on node ${node.id} (${usedBytes}) is copied to the new node; no other data moves. The old node keeps serving until the copy completes, and is then empty.`,
+  };
+  const cancelDrain: ActionSpec = {
+    action: "add",
+    confirmLabel: "Cancel drain",
+    title: `Cancel the drain of node ${node.id}?`,
+    hint: "Keep the node in the cluster.",
+    confirmation: `Node ${node.id} stops draining and receives its share of the data again.`,
+  };
+  const add: ActionSpec = {
+    action: "add",
+    confirmLabel: "Add to cluster",
+    title: `Add node ${node.id} to the cluster?`,
+    hint: "Start storing data on its new disks.",
+    confirmation: `Some data is rebalanced onto the new disks of node ${node.id}. Clients are not affected. If you are adding several nodes, add them together so that data moves only once.`,
+  };
+  switch (node.state) {
+    case "up":
+      return node.targets.some((disk) => disk.state === "waiting") ? [add, drain, replace] : [drain, replace];
+    case "waiting":
+      return [add];
+    case "draining":
+      return [cancelDrain];
+    case "empty":
+      return [
+        {
+          ...remove,
+          hint: "All its data has moved to other nodes.",
+          confirmation: `Node ${node.id} holds no data and is permanently removed from the cluster. Its process exits, and you can delete its data directories.`,
+          options: {},
+        },
+        cancelDrain,
+      ];
+    case "DOWN":
+      return [remove];
+    case "out":
+      return [
+        {
+          action: "return",
+          confirmLabel: "Return to service",
+          title: `Return node ${node.id} to service?`,
+          hint: "Use this if its host is repaired and its disks are intact.",
+          confirmation: `Node ${node.id} is allowed to serve again. Start its process afterwards: systemctl start tenfour@node.`,
+        },
+        remove,
+      ];
+  }
+}
+
+export function NodeActions({ node, cluster, onDone }: { node: Node; cluster: Cluster; onDone: () => void }) {
+  const [pending, setPending] = useState<ActionSpec>();
+  const [by, setSelectedId] = useState("");
+  const waiting = cluster.nodes.filter(({ state }) => state === "waiting").map(({ id }) => id);
+  const replacementId = by || String(waiting[0] ?? "");
+  const onConfirm = async (overrides: Record<string, true>) => {
+    if (!pending) return;
+    const options = {
+      ...pending.options,
+      ...overrides,
+      ...(pending.action === "replace" && { by: Number(replacementId) }),
+    };
+    showToast(await updateNode(node.id, pending.action, options));
+    onDone();
+  };
+  const needsReplacement = pending?.action === "replace" && !replacementId;
+  return (
+    <section aria-labelledby="node-actions">
+      <h2 id="node-actions">Actions</h2>
+      {node.state === "DOWN" && (
+        <p>
+          Check that the host is up, then start the node: <code>systemctl start tenfour@node</code>. Its log shows why
+          it stopped: <code>journalctl -u tenfour@node</code>.
+        </p>
+      )}
+      <ul class="node-actions">
+        {availableActions(node).map((spec) => (
+          <li key={spec.confirmLabel}>
+            <button type="button" class={spec.isDangerous ? "danger" : ""} onClick={() => setPending(spec)}>
+              {spec.confirmLabel}
+            </button>
+            <span>{spec.hint}</span>
+          </li>
+        ))}
+      </ul>
+      {pending && (
+        <ConfirmDialog
+          title={pending.title}
+          confirmLabel={pending.confirmLabel}
+          onConfirm={onConfirm}
+          onClose={() => setPending(undefined)}
+          isIncomplete={needsReplacement}
+          {...(pending.isDangerous && { isDangerous: true })}
+        >
+          <p>{pending.confirmation}</p>
+          {needsReplacement && (
+            <p class="notice">
+              No new node is waiting to be added. Install tenfour on the new host with an <code>id</code> that this
+              cluster has never used, and start it. It appears here automatically.
+            </p>
+          )}
+          {pending.action === "replace" && waiting.length > 0 && (
+            <Select
+              label="New node"
+              value={replacementId}
+              options={waiting.map((id) => [String(id), `Node ${id}`])}
+              onChange={setSelectedId}
+            />
+          )}
+        </ConfirmDialog>
+      )}
+    </section>
+  );
+}
