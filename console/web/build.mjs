@@ -1,4 +1,4 @@
-// Makes ../dist from src; with --check it says instead whether dist is what src gives, and with --tests it makes the unit tests.
+// Builds ../dist from src. --check verifies that dist is up to date instead; --tests builds the unit tests.
 import { createHash } from "node:crypto";
 import { readFile, writeFile } from "node:fs/promises";
 import { argv, exit } from "node:process";
@@ -15,7 +15,7 @@ const commonOptions = {
   logLevel: "warning",
 };
 
-/** The licences of what becomes part of the script, as their texts ask. */
+/** A banner with the licence texts of the bundled packages, which require it. */
 async function licences() {
   const texts = bundledPackages.map(async (name) => {
     const text = await readFile(new URL(`node_modules/${name}/LICENSE`, import.meta.url), "utf8");

@@ -1,8 +1,8 @@
-// For who works on the pages: serves dist as a gateway does, and asks a gateway for everything else.
+// Development server: serves dist as a gateway does, and proxies all other requests to a gateway.
 //
 //   npm run dev -- http://127.0.0.1:9001 [PORT]     then open http://127.0.0.1:9100/-/console/
 //
-// The address is that of a gateway's console. After `npm run build`, the browser's reload shows what has changed.
+// The URL is that of a gateway's console listener. After `npm run build`, reload the page to see changes.
 import { readFile } from "node:fs/promises";
 import { createServer, request } from "node:http";
 import { argv, exit } from "node:process";
@@ -31,7 +31,7 @@ async function serveAsset(name, response) {
   response.end(bytes);
 }
 
-/** With the host that the browser named: the signature covers it. */
+/** Keeps the browser's Host header, which the signature covers. */
 function proxy(incoming, response) {
   const { method, headers, url } = incoming;
   const upstream = request(new URL(gateway), { method, headers, path: url }, (upstreamResponse) => {

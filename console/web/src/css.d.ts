@@ -1,2 +1,2 @@
-// The build takes styles out of the scripts that name them.
+// Lets scripts import stylesheets, which the bundler extracts into a separate file.
 declare module "*.css";

@@ -1,4 +1,4 @@
-// Puts the console into the page.
+// The console's entry point.
 import { render } from "preact";
 import { startRouter } from "./lib/route.ts";
 import { requestSession } from "./lib/tabs.ts";

@@ -1,4 +1,4 @@
-// The unit tests: what needs no browser.
+// The unit tests, which need no browser.
 import "./csv.ts";
 import "./encode.ts";
 import "./file-types.ts";

@@ -1,8 +1,8 @@
-// The console's main paths in a browser, against a cluster that loses a node meanwhile.
+// End-to-end test of the console in a browser, against a cluster in which one node hangs for a while.
 //
 //   npm run browser -- PATH/TO/tenfour [DIRECTORY]
 //
-// With a folder, the manual's pictures are put there. Of a step that fails, pictures are left in build/.
+// With a directory, writes the manual's screenshots there. A failed step leaves screenshots in build/.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { createHash, randomBytes } from "node:crypto";
 import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
@@ -20,7 +20,7 @@ if (!program) {
   exit(2);
 }
 
-/** A key that is a script wherever it is taken for markup. */
+/** A key that runs a script if it is rendered as markup. */
 const HOSTILE_KEY = "<img src=x onerror=document.title='owned'>.txt";
 const BUCKET = "photos";
 const files = {
@@ -53,7 +53,7 @@ const field = (name, within = page) => within.getByLabel(name, { exact: true });
 const heading = (name) => page.getByRole("heading", { name, level: 1 });
 const dialog = () => page.getByRole("dialog");
 
-/** The browser's driver puts a style into the page for it, which the page's policy refuses. */
+/** Playwright injects a style for screenshots, so ignore the resulting Content Security Policy violation. */
 async function screenshot(name) {
   if (!screenshotDirectory) return;
   const count = pageErrors.length;
@@ -149,7 +149,7 @@ const steps = {
   "shares a folder with an anonymous user for a day": async () => {
     await button("Share this bucket").click();
     ok(await field("1 day", dialog()).isChecked());
-    // The page was loaded anew, and a link for a day outlasts root's session.
+    // The page was reloaded, and a one-day link outlasts root's session.
     await field(`Secret key for ${KEYS.access}`, dialog()).fill(KEYS.secret);
     await button("Continue", dialog()).click();
     await button("Create link", dialog()).click();
@@ -249,7 +249,7 @@ for (const [name, step] of Object.entries(steps)) {
   }
 }
 await browser.close();
-// A process that hangs does not end when it is asked to.
+// A stopped process cannot handle the request to shut down.
 await cluster.signal("node-07", "SIGCONT");
 await cluster.stop();
 await rm(directory, { recursive: true });

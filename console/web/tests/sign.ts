@@ -2,7 +2,7 @@ import { equal, match } from "node:assert/strict";
 import { test } from "node:test";
 import { presignUrl, sha256Hex, signHeaders } from "../src/lib/sign.ts";
 
-// The examples of Amazon's documentation of signatures for S3.
+// The examples from Amazon's SigV4 documentation for S3.
 const scope = {
   keys: { accessKey: "AKIAIOSFODNN7EXAMPLE", secretKey: "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY" },
   region: "us-east-1",

@@ -1,4 +1,4 @@
-// The cluster, as `/-/admin/v1/` tells of it.
+// Types and requests of the admin API, `/-/admin/v1/`.
 import { admin } from "./request.ts";
 
 export interface Whoami {
@@ -8,13 +8,13 @@ export interface Whoami {
   may: string[];
 }
 
-/** A disk. Nothing but its id and state is known of one that was never heard of. */
+/** Only `id` and `state` are set for a disk that has never been reported by its node. */
 export interface Disk {
   id: number;
   state: "up" | "waiting" | "draining" | "lost" | "out";
   healthy: boolean | null;
   late: boolean | null;
-  /** Told of a disk that is out of service. */
+  /** The disk's directory; set only if the disk is out of service. */
   folder: string | null;
   why: string | null;
   used_bytes: number | null;
@@ -60,14 +60,14 @@ export interface Cluster {
   metadata_groups: { group: string; may_lose: number; voters: string; leader: string }[];
   metadata_backup?: { taken_ms: number | null } | null;
   disks_out: string[];
-  /** Nodes with disks that wait to be let in. */
+  /** Ids of nodes with disks that are waiting to be added. */
   waiting: number[];
   nodes: Node[];
 }
 
 export interface RequestStats {
   operation: string;
-  /** Such as `2xx`. */
+  /** The status class, such as `2xx`. */
   status: string;
   count: number;
   seconds: { mean: number | null; p50: number | null; p99: number | null };
@@ -80,7 +80,6 @@ export interface Traffic {
   counters: Record<string, number>;
 }
 
-/** A line of the audit log. */
 export interface AuditEntry {
   time: string;
   request_id: string;
@@ -128,13 +127,13 @@ export const explainAccess = (user: string, action: string, resource: string) =>
 export const getAuditLog = async (signal?: AbortSignal): Promise<AuditEntry[]> =>
   (await admin<{ requests: AuditEntry[] }>("audit?limit=200", undefined, signal)).requests;
 
-/** What buckets hold, from the one after a name on. */
+/** Usage of the buckets whose names sort after `after`. */
 export const getUsage = async (after: string, limit: number): Promise<Usage[]> =>
   (await admin<{ buckets: Usage[] }>(`usage?${new URLSearchParams({ after, limit: String(limit) })}`)).buckets;
 
 export type NodeAction = "drain" | "add" | "return" | "remove" | "replace";
 
-/** Has something done with a node, and gives the sentence that says what follows. */
+/** Applies an action to a node, and returns the gateway's description of what happens next. */
 export async function updateNode(
   node: number,
   action: NodeAction,

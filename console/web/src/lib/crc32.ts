@@ -1,4 +1,4 @@
-// CRC-32 of what is uploaded, which the gateway compares. Eight bytes at a time, so that the disk or the network is what takes the time.
+// CRC-32 of uploads, which the gateway verifies. Uses slicing-by-8 so that it is not the bottleneck.
 import { base64 } from "./encode.ts";
 
 const CHUNK_BYTES = 4 << 20;
@@ -29,7 +29,7 @@ const [t0, t1, t2, t3, t4, t5, t6, t7] = tables as [
   Uint32Array,
 ];
 
-/** Goes on from the value of what came before; 0 to begin with. */
+/** Continues from `previous`, the CRC of the preceding bytes. */
 export function crc32(bytes: Uint8Array, previous = 0): number {
   let crc = ~previous;
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength);
@@ -52,7 +52,7 @@ export function crc32(bytes: Uint8Array, previous = 0): number {
   return ~crc >>> 0;
 }
 
-/** Of a part of a file, as `x-amz-checksum-crc32` has it. It is read piece by piece: a part may be larger than memory. */
+/** The value of `x-amz-checksum-crc32`. Reads in chunks, since a part may not fit in memory. */
 export async function checksum(part: Blob): Promise<string> {
   let crc = 0;
   for (let start = 0; start < part.size; start += CHUNK_BYTES) {

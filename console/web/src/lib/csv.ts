@@ -1,6 +1,6 @@
-// Rows of a CSV file, as far as a preview shows them.
+// A minimal CSV parser for previews.
 
-/** The delimiter that its first line has most of. */
+/** Picks the candidate that occurs most often in the first line. */
 function detectDelimiter(text: string): string {
   const line = text.slice(0, text.indexOf("\n") + 1 || text.length);
   const candidates = [",", ";", "\t", "|"];
@@ -8,7 +8,7 @@ function detectDelimiter(text: string): string {
   return candidates[counts.indexOf(Math.max(...counts))] ?? ",";
 }
 
-/** Quoted fields may have delimiters, quotes and line ends in them. A last row that the preview cuts off is left out. */
+/** Quoted fields may contain delimiters, quotes and newlines. A truncated last row is dropped. */
 export function parseCsv(text: string, limit: number, isTruncated = false): string[][] {
   const delimiter = detectDelimiter(text);
   const rows: string[][] = [];

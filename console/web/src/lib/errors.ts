@@ -1,4 +1,4 @@
-// Why a request was refused or failed, in words for who looks at the page.
+// API errors and their user-facing messages.
 import { parseXml } from "./xml.ts";
 
 export class ApiError extends Error {
@@ -6,7 +6,7 @@ export class ApiError extends Error {
     readonly code: string,
     message: string,
     readonly status = 0,
-    /** What has to be said for it to be done nevertheless, such as `force`. */
+    /** The option that overrides this error when the request is repeated, such as `force`. */
     readonly overriddenBy?: string,
   ) {
     super(message);
@@ -16,7 +16,6 @@ export class ApiError extends Error {
     return this.status === 403 || this.code === "AccessDenied";
   }
 
-  /** Another attempt may succeed. */
   get isRetryable(): boolean {
     return this.status === 0 || this.status >= 500 || this.status === 429 || this.code === "RequestTimeout";
   }
@@ -24,18 +23,18 @@ export class ApiError extends Error {
 
 const CREDENTIAL_ERRORS = ["InvalidAccessKeyId", "InvalidClientTokenId", "ExpiredToken", "InvalidToken"];
 
-/** The keys are not good any more: disabled, deleted, or their time is over. */
+/** Whether the credentials are disabled, deleted or expired. */
 export const isCredentialError = (error: unknown): boolean =>
   error instanceof ApiError && CREDENTIAL_ERRORS.includes(error.code);
 
-/** What an answer says that is not the one that was wanted. */
+/** Parses an error response of the admin API (JSON) or of S3, IAM or STS (XML). */
 export function parseError(status: number, text: string): ApiError {
   if (text.startsWith("{")) {
     try {
       const body = JSON.parse(text) as { code?: string; message?: string; overridden_by?: string };
       if (body.code) return new ApiError(body.code, body.message ?? body.code, status, body.overridden_by);
     } catch {
-      // It is told as an answer without a reason.
+      // Not valid JSON: fall back to the status code.
     }
   }
   const root = parseXml(text);
@@ -55,7 +54,7 @@ export const errorMessage = (error: unknown): string => {
     : error.message;
 };
 
-/** Asks the gateway, and says in words when nobody answers. */
+/** Like `fetch`, but turns network failures into an `ApiError` with a readable message. */
 export async function fetchGateway(url: string, init: RequestInit): Promise<Response> {
   return fetch(url, { cache: "no-store", credentials: "omit", ...init }).catch((error: unknown) => {
     if (init.signal?.aborted) throw error;

@@ -1,8 +1,8 @@
-// What a file is, as far as a preview has to know.
+// File type detection for previews.
 
 type PreviewKind = "image" | "video" | "audio" | "text";
 
-/** By the type that it was stored with, and by its name where that says nothing. */
+/** Uses the content type, or the extension if the type is generic. */
 export function previewKind(type: string, key: string): PreviewKind {
   const isGenericType = !type || /octet-stream|x-www-form-urlencoded/.test(type);
   const extension = key.split(".").pop()?.toLowerCase() ?? "";
@@ -13,14 +13,14 @@ export function previewKind(type: string, key: string): PreviewKind {
   return "text";
 }
 
-/** The text, unless the bytes are none. The last character may be cut off. */
+/** Decodes UTF-8, or returns undefined for binary data. If `isTruncated`, the last character may be incomplete. */
 export function decodeText(bytes: Uint8Array, isTruncated: boolean): string | undefined {
   if (bytes.includes(0)) return undefined;
   for (let trimmed = 0; trimmed < (isTruncated ? 4 : 1); trimmed++) {
     try {
       return new TextDecoder("utf-8", { fatal: true }).decode(bytes.subarray(0, bytes.length - trimmed));
     } catch {
-      // A character of up to four bytes may have been cut off.
+      // Retry with one byte less: a character has up to four bytes.
     }
   }
   return undefined;

@@ -1,4 +1,4 @@
-// Figures and times as people read them.
+// Formatting of numbers, sizes and times.
 
 const UNITS = ["bytes", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
 
@@ -18,7 +18,7 @@ export const formatCount = (value: number): string => value.toLocaleString("en-U
 export const pluralize = (value: number, singular: string, plural = `${singular}s`): string =>
   `${formatCount(value)} ${value === 1 ? singular : plural}`;
 
-/** A length of time, rounded up as a promise should be. */
+/** Rounds up, so that estimates are not too optimistic. */
 export function formatDuration(seconds: number): string {
   if (seconds < 90) return pluralize(Math.max(1, Math.ceil(seconds)), "second");
   if (seconds < 5400) return pluralize(Math.ceil(seconds / 60), "minute");
@@ -44,14 +44,14 @@ export function formatDateTime(date: Date | undefined): string {
   return date.toLocaleString("en-GB", { ...DAY, ...MINUTE });
 }
 
-/** For a promise: with the day of the week, without the year. */
+/** Includes the weekday and omits the year. */
 export const formatExpiry = (date: Date): string =>
   date.toLocaleString("en-GB", { weekday: "long", day: "numeric", month: "long", ...MINUTE });
 
 export const formatTime = (date: Date): string =>
   date.toLocaleTimeString("en-GB", { hour12: false, hour: "2-digit", minute: "2-digit", second: "2-digit" });
 
-/** The last part of a key. */
+/** The last segment of a key. */
 export function baseName(key: string): string {
   const parts = key.split("/");
   return parts.pop() || `${parts.pop() ?? ""}/`;

@@ -1,10 +1,13 @@
-// Users, keys and what they may do, by IAM's own calls.
+// IAM requests for users, access keys and policies.
 import { ApiError } from "./errors.ts";
 import type { Page } from "./s3.ts";
 import { callQueryApi, getSignInKeys, rethrowAndCheckSession } from "./session.ts";
 import type { XmlNode } from "./xml.ts";
 
-/** IAM takes no sessions of users, since they could make themselves keys that outlive them: the user's own key signs. */
+/**
+ * IAM rejects a user's session credentials, which could otherwise create keys that outlive the session. Requests are
+ * signed with the long-term key; this error means that it is no longer in memory.
+ */
 export class SecretKeyRequired extends ApiError {
   constructor() {
     super("Locked", "Enter your secret key again to continue.", 403);
@@ -90,7 +93,7 @@ export async function listAttachedPolicies(name: string): Promise<PolicyRef[]> {
   return (await iam("ListAttachedUserPolicies", { UserName: name })).members("AttachedPolicies").map(parsePolicyRef);
 }
 
-/** Those that can be attached: of the cluster and built in. */
+/** All attachable policies, both built-in and customer-managed. */
 export async function listPolicies(): Promise<PolicyRef[]> {
   const members = (await iam("ListPolicies", { MaxItems: "1000" })).members("Policies");
   return members.map((node) => ({ name: node.text("PolicyName"), arn: node.text("Arn") }));
@@ -114,7 +117,7 @@ export const putInlinePolicy = (name: string, policy: string, text: string) =>
 export const deleteInlinePolicy = (name: string, policy: string) =>
   iam("DeleteUserPolicy", { UserName: name, PolicyName: policy });
 
-/** Deletes a user with its keys and rights, which IAM wants to be gone first. */
+/** Deletes a user. IAM requires its keys, policies and group memberships to be removed first. */
 export async function deleteUser(name: string): Promise<void> {
   for (const key of await listAccessKeys(name)) await deleteKey(name, key.id);
   for (const policy of await listAttachedPolicies(name)) await detachPolicy(name, policy.arn);

@@ -1,4 +1,4 @@
-// Rates of requests, from what a gateway has counted.
+// Request rates, computed from samples of a gateway's counters.
 import type { Traffic } from "./admin.ts";
 
 export interface Rate {
@@ -10,7 +10,7 @@ export interface Rate {
   total: number;
 }
 
-/** What was asked for; the bare numbers of PUTs and GETs where the gateway has no others. */
+/** Falls back to the plain GET and PUT counters if the gateway has no per-operation statistics. */
 function requestStats({ requests, counters }: Traffic): NonNullable<Traffic["requests"]> {
   const seconds = { mean: null, p50: null, p99: null };
   const fallback = [
@@ -20,7 +20,7 @@ function requestStats({ requests, counters }: Traffic): NonNullable<Traffic["req
   return requests ?? fallback;
 }
 
-/** By operation, the busiest first; since the gateway's start where there is no earlier answer. */
+/** Rates by operation, busiest first. Without a comparable earlier sample, averages since the gateway started. */
 export function requestRates(before: Traffic | undefined, after: Traffic): Rate[] {
   const isSameProcess = before && before.gateway === after.gateway && before.uptime_seconds < after.uptime_seconds;
   const seconds = isSameProcess ? after.uptime_seconds - before.uptime_seconds : after.uptime_seconds;
@@ -46,7 +46,7 @@ export function requestRates(before: Traffic | undefined, after: Traffic): Rate[
   return [...byOperation.values()].sort((a, b) => b.perSecond - a.perSecond || b.total - a.total);
 }
 
-/** Bytes a second between the gateway and the nodes, parity included. */
+/** Bytes per second between the gateway and the nodes, including parity. */
 export function nodeThroughput(
   before: Traffic | undefined,
   after: Traffic,

@@ -33,7 +33,6 @@ export interface SignedRequest {
 const queryPairs = (query: ApiRequest["query"]): [string, string][] =>
   Object.entries(query ?? {}).filter((pair): pair is [string, string] => pair[1] !== undefined);
 
-/** Browsers cannot ask for every key. */
 function assertAddressable(key: string | undefined): void {
   if (key !== undefined && !isAddressable(key)) {
     throw new ApiError(
@@ -63,7 +62,7 @@ async function send(request: ApiRequest, { method, url, headers }: SignedRequest
   throw parseError(response.status, method === "HEAD" ? "" : await response.text());
 }
 
-/** How a request of S3 is sent, for who sends it otherwise. */
+/** Signs an S3 request without sending it, for callers that do not use `fetch`. */
 export async function signS3Request(request: ApiRequest): Promise<SignedRequest> {
   assertAddressable(request.key);
   return signRequest(request, "s3", s3Path(request.bucket, request.key));
@@ -73,7 +72,7 @@ export async function s3(request: ApiRequest): Promise<Response> {
   return send(request, await signS3Request(request)).catch(rethrowAndCheckSession);
 }
 
-/** The cluster's own API. */
+/** Sends a request to the admin API: a POST if there is a body, otherwise a GET. */
 export async function admin<T>(path: string, body?: unknown, signal?: AbortSignal): Promise<T> {
   const [name, query] = path.split("?");
   const request: ApiRequest = { query: Object.fromEntries(new URLSearchParams(query ?? "")) };
@@ -103,10 +102,10 @@ function presign(keys: Keys | undefined, host: string, target: ObjectRef, second
   return presignUrl(scope, request, seconds);
 }
 
-/** An address in this origin, for images, videos and downloads: good for an hour, or as long as the session. */
+/** A presigned URL for images, videos and downloads. Expires after an hour, or with the session. */
 export const sameOriginLink = (target: ObjectRef): string => presign(session.value?.keys, location.host, target, 3600);
 
-/** Where S3 is served to everybody. */
+/** The gateway's public S3 endpoint. */
 export function s3Endpoint(): { origin: string; host: string } {
   const s3 = signInInfo.value?.s3;
   if (!s3) return { origin: location.origin, host: location.host };
@@ -114,7 +113,7 @@ export function s3Endpoint(): { origin: string; host: string } {
   return { origin, host };
 }
 
-/** An address by which anybody can GET an object for so many seconds. */
+/** A presigned GET URL at the public S3 endpoint. */
 export function shareLink(target: ObjectRef, seconds: number, keys: Keys): string {
   const { origin, host } = s3Endpoint();
   return origin + presign(keys, host, target, seconds);

@@ -46,7 +46,7 @@ export async function restore(bucket: string, key: string, versionId: string): P
   };
   const copy = async (grants: Record<string, string>) => {
     const text = await (await s3({ method: "PUT", bucket, key, headers: { ...headers, ...grants } })).text();
-    // A slow copy gets its status before it is done.
+    // A slow copy returns 200 before it completes, so the body may hold an error.
     if (parseXml(text).name === "Error") throw parseError(500, text);
   };
   try {

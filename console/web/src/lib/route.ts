@@ -1,9 +1,9 @@
-// Where in the console the user is: what follows `#` in the address.
+// Client-side routing, by the URL's fragment.
 import { Store } from "./store.ts";
 
 export interface Route {
   page: string;
-  /** The bucket, the key and the like. Text of users, never markup. */
+  /** The bucket, the key and so on. Untrusted input: never render it as markup. */
   params: Record<string, string>;
 }
 

@@ -1,4 +1,4 @@
-// Buckets, and what is in them.
+// S3 requests for buckets, objects and tags.
 
 import { sha256 } from "@noble/hashes/sha2.js";
 import { base64, decodeListingKey, escapeXml, isAddressable, utf8 } from "./encode.ts";
@@ -11,7 +11,7 @@ export interface Bucket {
   created: Date;
 }
 
-/** A part of a list, and where the next one begins. */
+/** One page of a listing, with the continuation token of the next. */
 export interface Page<T> {
   items: T[];
   next?: string | undefined;
@@ -23,14 +23,14 @@ export interface Entry {
   isFolder: boolean;
   bytes: number;
   modified?: Date | undefined;
-  /** In lists of versions. */
+  /** Set only in listings of versions. */
   version?: string | undefined;
   isLatest?: boolean;
   isDeleteMarker?: boolean;
 }
 
 export const PAGE_SIZE = 200;
-/** Most keys of a multi-delete, and of a listing. */
+/** S3's limit on the keys in a DeleteObjects request or in a page of a listing. */
 export const KEYS_MAX = 1000;
 
 export async function s3Xml(call: Parameters<typeof s3>[0]): Promise<XmlNode> {
@@ -60,9 +60,9 @@ const byKey = (a: Entry, b: Entry): number => (a.key < b.key ? -1 : a.key > b.ke
 export interface ListOptions {
   bucket: string;
   prefix: string;
-  /** Where the list goes on. */
+  /** The continuation token. */
   token?: string | undefined;
-  /** With what lies in folders below, too. */
+  /** Whether to include the objects in subfolders. */
   recursive?: boolean;
   limit?: number;
   signal?: AbortSignal;
@@ -90,7 +90,7 @@ export async function listObjects(options: ListOptions): Promise<Page<Entry>> {
   };
 }
 
-/** Where a list of versions goes on: a key, and a version of it. */
+/** The continuation token is the key marker and the version id marker, as a JSON array. */
 export async function versions(options: ListOptions): Promise<Page<Entry>> {
   const [key, version] = options.token ? (JSON.parse(options.token) as [string, string]) : [];
   const query = {
@@ -121,14 +121,13 @@ export async function versions(options: ListOptions): Promise<Page<Entry>> {
   };
 }
 
-/** What is known of an object without its bytes. */
 export interface ObjectInfo {
   bytes: number;
   type: string;
   modified: string;
   etag: string;
   version?: string | undefined;
-  /** What users and clients added. */
+  /** User metadata, and other response headers worth displaying. */
   headers: [string, string][];
 }
 
@@ -147,7 +146,6 @@ export async function headObject(bucket: string, key: string, version?: string):
   };
 }
 
-/** The first bytes of an object. */
 export async function readFirstBytes(
   bucket: string,
   key: string,
@@ -159,11 +157,11 @@ export async function readFirstBytes(
   return new Uint8Array(await response.arrayBuffer());
 }
 
-/** Control characters cannot stand in XML 1.0. */
-// biome-ignore lint/suspicious/noControlCharactersInRegex: they are what is looked for
+/** XML 1.0 cannot represent most control characters. */
+// biome-ignore lint/suspicious/noControlCharactersInRegex: the pattern has to match them
 const isXmlSafe = (key: string): boolean => !/[\u0000-\u0008\u000b\u000c\u000e-\u001f\ufffe\uffff]/.test(key);
 
-/** Deletes up to `KEYS_MAX` objects, or versions of them. */
+/** Deletes up to `KEYS_MAX` objects or versions. */
 export async function deleteObjects(bucket: string, entries: Pick<Entry, "key" | "version">[]): Promise<void> {
   const individual = entries.filter(({ key }) => !isXmlSafe(key) && isAddressable(key));
   for (const { key, version } of individual) await s3({ method: "DELETE", bucket, key, query: { versionId: version } });
@@ -184,7 +182,7 @@ export async function deleteObjects(bucket: string, entries: Pick<Entry, "key" |
   }
 }
 
-/** Deletes all that lies below a prefix, and says how much is gone. */
+/** Deletes all objects under a prefix, and reports the running count. */
 export async function deletePrefix(
   bucket: string,
   prefix: string,
@@ -226,7 +224,7 @@ export async function putTags(
   await putXml(target, `<Tagging><TagSet>${set.join("")}</TagSet></Tagging>`);
 }
 
-/** A document of a bucket or object; those in XML need a checksum. */
+/** Writes an XML subresource of a bucket or an object. S3 requires a checksum for these. */
 export async function putXml(target: { bucket: string; key?: string; query: Record<string, string> }, body: string) {
   const headers = { "content-type": "application/xml", "x-amz-checksum-sha256": base64(sha256(utf8(body))) };
   await s3({ ...target, method: "PUT", headers, body });

@@ -1,4 +1,5 @@
-// Who is signed in. The tab keeps temporary credentials alone; the user's own key is in memory until the page is left or loaded anew.
+// The signed-in session. Only temporary credentials go into session storage; the long-term key stays in memory until
+// the page is closed or reloaded.
 
 import { ApiError, fetchGateway, isCredentialError, parseError } from "./errors.ts";
 import { type Keys, type Service, sha256Hex, signHeaders } from "./sign.ts";
@@ -7,41 +8,41 @@ import { parseXml, type XmlNode } from "./xml.ts";
 
 export interface Session {
   keys: Keys;
-  /** When the keys end, ms since 1970; unknown of temporary credentials that the user brought. */
+  /** Expiry in milliseconds since the epoch; unknown if the user signed in with temporary credentials. */
   endsMs?: number;
   region: string;
-  /** The key that was signed in with. */
+  /** The access key that the user signed in with. */
   accessKey: string;
 }
 
-/** What the gateway tells before anybody signs in. */
+/** Information that the gateway provides without authentication. */
 export interface SignInInfo {
   region: string;
-  /** Where S3 is served to everybody: this page's own port may be closed to others. */
+  /** The public S3 endpoint. Other people may not be able to reach the console's port. */
   s3: { port: number; tls: boolean };
   providers: { name: string; url: string; role_arn: string }[];
 }
 
 const STORAGE_KEY = "tenfour.session";
 const SESSION_SECONDS = 43_200;
-/** A session is renewed when less is left, ms. */
+/** A session is renewed this long before it expires. */
 const RENEWAL_MARGIN_MS = 5 * 60_000;
 
 export const session = new Store<Session | undefined>(loadSession());
-/** Why there is none, for who is asked to sign in again. */
+/** Why the session ended; shown on the sign-in page. */
 export const signOutReason = new Store("");
 
 export const signInInfo = new Store<SignInInfo | undefined>(undefined);
 
-/** The user's own key. */
+/** The credentials that the user entered. Never stored. */
 let signInKeys: Keys | undefined;
-/** The gateway's clock less this computer's, ms. */
+/** The gateway's clock minus the local clock. */
 let clockOffsetMs = 0;
 let renewing: Promise<void> | undefined;
 
 export const now = (): Date => new Date(Date.now() + clockOffsetMs);
 
-/** Asks for what is known before anybody signs in, and for the time: signatures go by the gateway's clock, for this computer's may be wrong. */
+/** Also measures the clock offset: signatures use the gateway's time, since the local clock may be wrong. */
 export async function loadSignInInfo(): Promise<void> {
   const response = await fetchGateway("sign-in", {});
   if (!response.ok) throw parseError(response.status, await response.text());
@@ -58,7 +59,7 @@ function loadSession(): Session | undefined {
   }
 }
 
-/** Takes a session, also that of another tab. */
+/** Activates a session, which may come from another tab. */
 export function setSession(next: Session): void {
   sessionStorage.setItem(STORAGE_KEY, JSON.stringify(next));
   session.value = next;
@@ -72,7 +73,7 @@ export function clearSession(reason = ""): void {
   session.value = undefined;
 }
 
-/** A call of IAM or STS. */
+/** Calls IAM or STS, and returns the response's result element. */
 export async function callQueryApi(
   service: Service,
   action: string,
@@ -106,7 +107,7 @@ async function startSession(keys: Keys, region: string): Promise<void> {
   setSession({ ...parseCredentials(issued), region, accessKey: keys.accessKey });
 }
 
-/** Why keys were not taken, where the gateway's own words are for programmers. */
+/** Replaces the gateway's developer-oriented authentication errors with messages for users. */
 function explainSignInError(error: unknown): unknown {
   if (!(error instanceof ApiError)) return error;
   if (isCredentialError(error)) return new ApiError(error.code, "The access key does not exist or is disabled.", 403);
@@ -120,7 +121,7 @@ export async function signIn(keys: Keys): Promise<void> {
   const region = signInInfo.value?.region ?? "us-east-1";
   try {
     if (keys.token) {
-      // Who has no keys cannot ask for others: it is tried whether these are good.
+      // Temporary credentials cannot request a session token, so only validate them.
       await callQueryApi("sts", "GetCallerIdentity", {}, keys);
       setSession({ keys, region, accessKey: keys.accessKey });
     } else {
@@ -133,7 +134,7 @@ export async function signIn(keys: Keys): Promise<void> {
   }
 }
 
-/** By the token of an OpenID Connect provider. */
+/** Signs in with an OpenID Connect ID token. */
 export async function signInWithToken(token: string, role: string): Promise<void> {
   const region = signInInfo.value?.region ?? "us-east-1";
   const parameters = { RoleArn: role, RoleSessionName: "console", WebIdentityToken: token, DurationSeconds: "3600" };
@@ -142,7 +143,7 @@ export async function signInWithToken(token: string, role: string): Promise<void
   setSession({ ...issued, region, accessKey: issued.keys.accessKey });
 }
 
-/** Enters the secret key again, which a page that was loaded anew does not have. */
+/** Restores the secret key after a page reload, and starts a new session with it. */
 export async function unlock(secretKey: string): Promise<void> {
   const active = session.value;
   if (!active) return;
@@ -155,11 +156,13 @@ export async function unlock(secretKey: string): Promise<void> {
   }
 }
 
-/** The user's own key, if it is still in memory: IAM wants it, and so do links that outlast a session. */
+/**
+ * The credentials that the user entered, if still available. Needed for IAM, and for links that outlast the session.
+ */
 export const getSignInKeys = (): Keys | undefined =>
   signInKeys ?? (session.value?.keys.accessKey === session.value?.accessKey ? session.value?.keys : undefined);
 
-/** The session that signs requests. It is renewed as long as the user's own key is there. */
+/** The session that signs requests. Renews it if it expires soon and the long-term key is in memory. */
 export async function currentSession(): Promise<Session> {
   const active = session.value;
   if (!active) throw new ApiError("SignedOut", "You are signed out.", 403);
@@ -176,11 +179,11 @@ export async function currentSession(): Promise<Session> {
   return session.value;
 }
 
-/** How often it is looked whether the keys are still good, at most, ms. */
+/** Minimum interval between checks of whether the credentials are still valid. */
 const CREDENTIAL_CHECK_INTERVAL_MS = 10_000;
 let lastCheckMs = 0;
 
-/** S3 says of a disabled key no more than that access is denied: STS knows why. */
+/** S3 reports a disabled key only as AccessDenied; STS returns the specific error. */
 function checkCredentials(): void {
   const keys = session.value?.keys;
   if (!keys || Date.now() - lastCheckMs < CREDENTIAL_CHECK_INTERVAL_MS) return;
@@ -190,7 +193,7 @@ function checkCredentials(): void {
     .catch(() => undefined);
 }
 
-/** Takes an error of a request; keys that are not good any more end the session. */
+/** Rethrows a request's error, and ends the session if its credentials are no longer valid. */
 export function rethrowAndCheckSession(error: unknown): never {
   if (error instanceof ApiError && error.code === "AccessDenied") checkCredentials();
   if (isCredentialError(error) && session.value) {
@@ -201,7 +204,7 @@ export function rethrowAndCheckSession(error: unknown): never {
   throw error;
 }
 
-// Who looks at a page that asks for nothing is signed out in time, too.
+// Renew or end the session even on pages that send no requests.
 setInterval(() => {
   if (session.value) currentSession().catch(() => undefined);
 }, 30_000);

@@ -1,10 +1,10 @@
-// What a bucket is set to.
+// S3 requests for bucket settings.
 
 import { ApiError } from "./errors.ts";
 import { s3 } from "./request.ts";
 import { putXml, s3Xml } from "./s3.ts";
 
-/** What is answered for a setting that is not there. */
+/** Error codes that mean that a setting is absent. */
 const NOT_CONFIGURED = [
   "NoSuchBucketPolicy",
   "NoSuchPublicAccessBlockConfiguration",
@@ -29,7 +29,7 @@ export async function setVersioning(bucket: string, status: Versioning): Promise
   await putXml({ bucket, query: { versioning: "" } }, body);
 }
 
-/** The bucket's policy, as it would be written by hand; empty when there is none. */
+/** The bucket policy, pretty-printed; empty if there is none. */
 export async function policy(bucket: string): Promise<string> {
   const text = await withDefault(
     "",
@@ -47,7 +47,7 @@ export async function setPolicy(bucket: string, text: string): Promise<void> {
   await s3({ method: "PUT", bucket, query: { policy: "" }, headers, body: text });
 }
 
-/** Whether the public is kept out, whatever the bucket's policy says. */
+/** Whether any Block Public Access setting is enabled. */
 export async function isBlocked(bucket: string): Promise<boolean> {
   const request = s3Xml({ bucket, query: { publicAccessBlock: "" } }).then((response) =>
     response.children().some((rule) => rule.text() === "true"),

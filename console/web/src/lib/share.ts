@@ -1,4 +1,4 @@
-// A page of links: how a folder is shared with somebody who has no keys.
+// Share pages: HTML lists of presigned links, for sharing a folder with people who have no credentials.
 import { escapeXml } from "./encode.ts";
 import { formatBytes, formatDateTime, pluralize } from "./format.ts";
 
@@ -9,7 +9,7 @@ export interface SharedFile {
   url: string;
 }
 
-/** Pages of links are not listed on later ones. */
+/** Matches earlier share pages, so that new ones can leave them out. */
 const SHARE_PAGE_NAME = /(^|\/)shared until \d{4}-\d\d-\d\d \d\d\.\d\d\.html$/;
 export const isSharePage = (key: string): boolean => SHARE_PAGE_NAME.test(key);
 

@@ -1,4 +1,5 @@
-// Signatures of version 4, without WebCrypto: browsers have that on secure origins alone, and consoles are opened at http://10.0.0.7:9001 too.
+// AWS Signature Version 4. Avoids WebCrypto, which exists only on secure origins: consoles are also opened at addresses
+// like http://10.0.0.7:9001.
 import { hmac } from "@noble/hashes/hmac.js";
 import { sha256 } from "@noble/hashes/sha2.js";
 import { hex, uriEncode, utf8 } from "./encode.ts";
@@ -6,7 +7,7 @@ import { hex, uriEncode, utf8 } from "./encode.ts";
 export interface Keys {
   accessKey: string;
   secretKey: string;
-  /** Of temporary credentials. */
+  /** The session token of temporary credentials. */
   token?: string;
 }
 
@@ -22,20 +23,20 @@ export interface Scope {
 export interface Signable {
   method: string;
   host: string;
-  /** As it is sent. */
+  /** Already percent-encoded. */
   path: string;
   query: [string, string][];
 }
 
 export const UNSIGNED = "UNSIGNED-PAYLOAD";
-/** A presigned URL is good for a week at most. */
+/** SigV4's limit on the lifetime of a presigned URL. */
 export const PRESIGNED_SECONDS_MAX = 7 * 24 * 3600;
 
 export const sha256Hex = (text: string): string => hex(sha256(utf8(text)));
 
 const amzDate = (now: Date): string => now.toISOString().replace(/[-:]|\.\d+/g, "");
 
-/** The last one: a page of links has thousands of signatures by the same key. */
+/** The last signing key: a share page needs thousands of signatures with the same one. */
 let cachedKey: { cacheKey: string; key: Uint8Array } | undefined;
 
 function signingKey({ keys, region, service }: Scope, date: string): Uint8Array {
@@ -75,7 +76,7 @@ function signature(scope: Scope, request: Signable, headers: [string, string][],
 const credential = ({ keys, region, service, now }: Scope): string =>
   `${keys.accessKey}/${amzDate(now).slice(0, 8)}/${region}/${service}/aws4_request`;
 
-/** The headers to send: those given, with the signature and what it needs. */
+/** Returns `extraHeaders` plus the authorization header and the headers that it requires. */
 export function signHeaders(
   scope: Scope,
   request: Signable,
@@ -97,7 +98,7 @@ export function signHeaders(
   return headers;
 }
 
-/** Path and query of a URL that anybody may use for so many seconds. */
+/** Returns the path and query of a presigned URL. */
 export function presignUrl(scope: Scope, request: Signable, seconds: number): string {
   const query: [string, string][] = [
     ...request.query,

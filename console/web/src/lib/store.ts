@@ -1,4 +1,4 @@
-// A value that parts of the page watch.
+// An observable value.
 import { useEffect, useState } from "preact/hooks";
 
 export class Store<T> {
@@ -15,7 +15,7 @@ export class Store<T> {
     this.notify();
   }
 
-  /** Tells of a change inside the value. */
+  /** Notifies the watchers. Call it after mutating the value in place. */
   notify(): void {
     for (const watcher of [...this.watchers]) watcher();
   }
@@ -26,7 +26,7 @@ export class Store<T> {
   }
 }
 
-/** The value, and the component again whenever it changes. */
+/** Returns the store's value, and re-renders the component when it changes. */
 export function useStore<T>(store: Store<T>): T {
   const [, rerender] = useState(0);
   useEffect(() => {

@@ -1,4 +1,4 @@
-// One sign-in serves all tabs of a browser: a new one asks the others, and who signs out of one is signed out of all.
+// Shares one session among a browser's tabs. A new tab requests it from the others; signing out applies to all.
 import { clearSession, type Session, session, setSession } from "./session.ts";
 
 type Message = { asks: true } | { session: Session } | { left: true };
@@ -13,7 +13,7 @@ channel.onmessage = ({ data }: MessageEvent<Message>) => {
   if ("left" in data && current) clearSession("You signed out in another tab.");
 };
 
-/** Waits a moment for a session of another tab, if this one has none. */
+/** If this tab has no session, briefly waits for another tab to send one. */
 export async function requestSession(): Promise<void> {
   if (session.value) return;
   channel.postMessage({ asks: true } satisfies Message);

@@ -1,4 +1,5 @@
-// Sends one file: at once, or in parts that are sent again alone when they fail. No more of it is in memory than a few pieces.
+// Uploads one file, with a single PUT or in parts that are retried individually. Only a few chunks are in memory at a
+// time.
 
 import { checksum } from "./crc32.ts";
 import { ApiError, parseError } from "./errors.ts";
@@ -8,11 +9,11 @@ import { rethrowAndCheckSession } from "./session.ts";
 import { parseXml } from "./xml.ts";
 
 const MIB = 1 << 20;
-/** Files up to this size are sent at once, and larger ones in parts of it, or of more where there would be too many. */
+/** The multipart threshold and the part size. Parts are larger if there would be more than `PARTS_MAX`. */
 const PART_BYTES = 16 * MIB;
 const PARTS_MAX = 10_000;
 const MAX_ATTEMPTS = 5;
-/** All files together. A browser has six connections to a gateway, and the page needs some itself. */
+/** Across all files. Browsers open six connections per host, and the page needs some for itself. */
 const MAX_CONCURRENT_REQUESTS = 4;
 
 export interface UploadedPart {
@@ -21,7 +22,7 @@ export interface UploadedPart {
   crc: string;
 }
 
-/** What is known of an upload in parts, so that it can go on: also tomorrow, when the same file is chosen again. */
+/** The state needed to resume a multipart upload, even in a later visit if the same file is selected again. */
 export interface MultipartState {
   id: string;
   partBytes: number;
@@ -33,9 +34,9 @@ export interface Job {
   key: string;
   file: File;
   signal: AbortSignal;
-  /** What had been sent before it failed. */
+  /** The state left by an earlier, failed attempt. */
   progress?: MultipartState | undefined;
-  /** Told of the bytes that are there, with those on their way. */
+  /** Receives the total bytes sent, including those of parts in flight. */
   onProgress: (bytes: number) => void;
 }
 
@@ -54,7 +55,7 @@ async function withSlot<T>(work: () => Promise<T>): Promise<T> {
   }
 }
 
-/** Sends a body and tells how much of it is gone, which `fetch` cannot. */
+/** Uses XMLHttpRequest, since `fetch` cannot report upload progress. */
 async function sendOnce(
   call: ApiRequest,
   body: Blob,
@@ -99,7 +100,7 @@ function sleep(ms: number, signal: AbortSignal): Promise<void> {
   });
 }
 
-/** Sends a body, and again after a while when that may help. */
+/** Retries transient errors with exponential backoff. */
 async function sendWithRetries(
   call: ApiRequest,
   body: Blob,
@@ -128,7 +129,6 @@ async function putObject(job: Job): Promise<void> {
   await withSlot(() => sendWithRetries({ method: "PUT", bucket, key, headers }, file, job.signal, job.onProgress));
 }
 
-/** The checksum of a file or a part of it. */
 async function readChecksum(part: Blob): Promise<string> {
   return checksum(part).catch(() => {
     throw new ApiError(
@@ -142,7 +142,7 @@ async function readChecksum(part: Blob): Promise<string> {
 const storageKey = ({ bucket, key, file }: Job): string =>
   `tenfour.upload:${JSON.stringify([bucket, key, file.size, file.lastModified])}`;
 
-/** The same file was being sent before the page was closed. */
+/** Recovers an unfinished upload of the same file from local storage and ListParts. */
 async function loadMultipartState(job: Job): Promise<MultipartState | undefined> {
   const [id, partBytes] = JSON.parse(localStorage.getItem(storageKey(job)) ?? "[]") as [string?, number?];
   if (!id || !partBytes) return undefined;
@@ -221,7 +221,7 @@ async function completeMultipartUpload(job: Job, id: string, done: Map<number, U
   const body = `<CompleteMultipartUpload xmlns="http://s3.amazonaws.com/doc/2006-03-01/">${elements.join("")}</CompleteMultipartUpload>`;
   const call = { method: "POST", bucket: job.bucket, key: job.key, query: { uploadId: id }, body };
   const text = await (await s3({ ...call, headers: { "content-type": "application/xml" } })).text();
-  // What takes long is answered before it is done, so an error may stand behind a 200.
+  // A slow completion returns 200 before it finishes, so the body may hold an error.
   if (parseXml(text).name === "Error") throw parseError(500, text);
   localStorage.removeItem(storageKey(job));
 }
@@ -230,7 +230,7 @@ export async function uploadFile(job: Job): Promise<void> {
   try {
     await (job.file.size <= PART_BYTES ? putObject(job) : uploadInParts(job));
   } catch (error) {
-    // The cluster has forgotten the upload: the next attempt begins anew.
+    // The upload no longer exists, so the next attempt starts from scratch.
     if (error instanceof ApiError && error.code === "NoSuchUpload") {
       job.progress = undefined;
       localStorage.removeItem(storageKey(job));
@@ -239,7 +239,7 @@ export async function uploadFile(job: Job): Promise<void> {
   }
 }
 
-/** Forgets what was sent of a file whose upload was cancelled. */
+/** Aborts a cancelled multipart upload and discards its saved state. */
 export async function abortUpload(job: Job): Promise<void> {
   const id = job.progress?.id;
   localStorage.removeItem(storageKey(job));

@@ -1,4 +1,4 @@
-// The files that are being sent, whichever page is shown.
+// The upload queue, which persists across page navigation.
 import { errorMessage } from "./errors.ts";
 import { Store } from "./store.ts";
 import { abortUpload, type Job, type MultipartState, uploadFile } from "./transfer.ts";
@@ -17,13 +17,13 @@ export interface Upload {
   progress?: MultipartState | undefined;
 }
 
-/** Files that are begun at once; their parts take turns. */
+/** The requests of these files share the slots in transfer.ts. */
 const MAX_CONCURRENT_FILES = 4;
-/** The page is told of progress as often as a person can read it, ms. */
+/** Limits re-rendering to a rate that people can read. */
 const NOTIFY_INTERVAL_MS = 200;
 
 export const uploads = new Store<Upload[]>([]);
-/** Counts up when a file has arrived, so that lists can show it. */
+/** Incremented after each successful upload, so that listings can refresh. */
 export const completedUploads = new Store(0);
 let lastNumber = 0;
 let isNotifyScheduled = false;
@@ -74,7 +74,7 @@ function startQueued(): void {
 }
 
 export interface SelectedFile {
-  /** With the folders that it was in. */
+  /** Relative path, including the file's parent directories. */
   path: string;
   file: File;
 }
@@ -89,7 +89,7 @@ export function enqueueUploads(bucket: string, prefix: string, files: SelectedFi
   startQueued();
 }
 
-/** Sends what is missing of a file that failed. */
+/** Uploads the missing parts of a failed file. */
 export function resume(upload: Upload): void {
   upload.state = "waiting";
   upload.error = "";
@@ -107,7 +107,6 @@ export function cancel(upload: Upload): void {
   scheduleNotify();
 }
 
-/** Takes those off the list that are over. */
 export function clearFinished(): void {
   uploads.value = uploads.value.filter(isActive);
 }
@@ -120,7 +119,7 @@ const readDirectory = (directory: FileSystemDirectoryEntry): Promise<FileSystemE
   const reader = directory.createReader();
   const all: FileSystemEntry[] = [];
   return new Promise((resolve, reject) => {
-    // A reader gives them a hundred at a time, and none at the end.
+    // `readEntries` returns up to 100 entries per call, and none at the end.
     const readBatch = () =>
       reader.readEntries((batch) => {
         all.push(...batch);
@@ -141,9 +140,9 @@ async function collectFiles(entry: FileSystemEntry): Promise<SelectedFile[]> {
   return [{ path: entry.fullPath.replace(/^\//, ""), file }];
 }
 
-/** What was dropped on the page, with all that is in its folders. */
+/** The files dropped on the page, including those in directories. */
 export async function droppedFiles(data: DataTransfer): Promise<SelectedFile[]> {
-  // They are gone when this function first waits.
+  // The items become invalid at the first `await`.
   const entries = [...data.items].map((item) => item.webkitGetAsEntry()).filter((entry) => entry !== null);
   if (!entries.length) return [...data.files].map((file) => ({ path: file.name, file }));
   return (await Promise.all(entries.map(collectFiles))).flat();

@@ -1,4 +1,4 @@
-// XML of S3, IAM and STS, as small trees.
+// A small wrapper for reading the XML responses of S3, IAM and STS.
 
 export class XmlNode {
   constructor(private readonly element: Element | undefined) {}
@@ -7,7 +7,7 @@ export class XmlNode {
     return this.element?.localName ?? "";
   }
 
-  /** The first child of this name; an empty tree when there is none. */
+  /** The first child with this name, or an empty node. */
   child(name: string): XmlNode {
     return new XmlNode(this.children(name)[0]?.element);
   }
@@ -19,19 +19,19 @@ export class XmlNode {
       .map((element) => new XmlNode(element));
   }
 
-  /** The text of a child; empty when there is none. */
+  /** The text of the named child, or of this node; empty if there is none. */
   text(name?: string): string {
     return (name === undefined ? this : this.child(name)).element?.textContent ?? "";
   }
 
-  /** Of IAM's lists. */
+  /** The elements of an IAM list. */
   members(name: string): XmlNode[] {
     return this.child(name).children("member");
   }
 }
 
 export function parseXml(text: string): XmlNode {
-  // Of an error the parser makes a page with a style, which the page's policy refuses with noise.
+  // On invalid input, DOMParser creates a styled error document, which logs a Content Security Policy violation.
   if (!text.startsWith("<")) return new XmlNode(undefined);
   const root = new DOMParser().parseFromString(text, "application/xml").documentElement;
   return new XmlNode(

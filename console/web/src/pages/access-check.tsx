@@ -1,4 +1,4 @@
-// Whether somebody may do something, and what says so.
+// Shows whether a user may perform an action, and which policy decides.
 import { useState } from "preact/hooks";
 import { type AccessDecision, explainAccess, type Whoami } from "../lib/admin.ts";
 import { ErrorNotice, Field, Status } from "../ui/components.tsx";
@@ -12,7 +12,7 @@ const ACTIONS = [
   "s3:PutBucketPolicy",
   "s3:DeleteBucket",
 ];
-/** What is asked of the bucket itself, not of an object in it. */
+/** Whether the action's resource is the bucket rather than an object. */
 const isBucketAction = (action: string): boolean => /Bucket/.test(action);
 
 export function AccessCheck({ bucket, me }: { bucket: string; me: Whoami }) {

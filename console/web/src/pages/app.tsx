@@ -1,4 +1,4 @@
-// The frame around all pages, and which one is shown.
+// The layout around all pages, and the choice of page by route.
 import type { ComponentType } from "preact";
 import { useEffect, useRef } from "preact/hooks";
 import { getWhoami, type Whoami } from "../lib/admin.ts";
@@ -26,7 +26,7 @@ import { Users } from "./users.tsx";
 
 interface PageEntry {
   component: ComponentType<PageProps>;
-  /** The entry of the menu that it belongs to. */
+  /** The menu entry to highlight. */
   section: string;
 }
 
@@ -43,7 +43,7 @@ const PAGES: Record<string, PageEntry> = {
   requests: { component: Requests, section: "requests" },
 };
 
-/** The menu, and what somebody must be allowed to do for whom an entry is there. */
+/** An entry is shown only to users who have its `permission`. */
 const MENU = [
   { page: "overview", label: "Overview", permission: "tenfour:GetCluster" },
   { page: "hosts", label: "Hosts", permission: "tenfour:GetCluster" },
@@ -57,7 +57,7 @@ export function App() {
   return signedIn ? <SignedIn key={signedIn.accessKey} /> : <SignIn />;
 }
 
-/** A page that was loaded anew does not know where S3 is, nor what time it is there. */
+/** After a reload, the S3 endpoint and the clock offset have to be fetched again. */
 async function loadIdentity(): Promise<Whoami> {
   if (!signInInfo.value) await loadSignInInfo();
   return getWhoami();
@@ -132,7 +132,7 @@ function Layout({ me, currentRoute }: { me: Whoami; currentRoute: Route }) {
   );
 }
 
-/** Who is signed in. It closes when something else is clicked. */
+/** Closes on Escape or on a click elsewhere. */
 function UserMenu({ me }: { me: Whoami }) {
   const ref = useRef<HTMLDetailsElement>(null);
   useEffect(() => {

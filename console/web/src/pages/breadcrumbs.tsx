@@ -1,7 +1,7 @@
-// What a folder or an object is in, as links.
+// Breadcrumb links to the parents of a folder or an object.
 import { href } from "../lib/route.ts";
 
-/** `inside`: the folder that it is in; none of a bucket itself. */
+/** `parent` is the prefix of the enclosing folder; undefined for the bucket itself. */
 export function Breadcrumbs({ bucket, parent }: { bucket: string; parent?: string | undefined }) {
   const parts = (parent ?? "").split("/").slice(0, -1);
   const crumbs = [

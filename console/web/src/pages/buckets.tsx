@@ -1,4 +1,4 @@
-// The buckets that the user may see, with what they hold.
+// The list of buckets, with their usage.
 import { useState } from "preact/hooks";
 import { getUsage, type Usage } from "../lib/admin.ts";
 import { precedingBucketName } from "../lib/encode.ts";

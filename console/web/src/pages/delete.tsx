@@ -1,4 +1,4 @@
-// Asks before files, folders or versions are deleted.
+// The confirmation dialog for deleting files, folders or versions.
 import { useState } from "preact/hooks";
 import { baseName, formatCount, pluralize } from "../lib/format.ts";
 import { deleteObjects, deletePrefix, type Entry, KEYS_MAX, listObjects } from "../lib/s3.ts";
@@ -14,7 +14,7 @@ interface DeleteDialogProps {
   onClose: () => void;
 }
 
-/** How many objects are in folders; of many it is enough to know that they are many. */
+/** Describes how many objects the folders contain. Lists only one page per folder. */
 async function countObjects(bucket: string, folders: Entry[]): Promise<string> {
   let sum = 0;
   for (const { key } of folders) {

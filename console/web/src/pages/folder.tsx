@@ -1,4 +1,4 @@
-// What is in a bucket, folder by folder.
+// The object browser: one folder of a bucket.
 import { useEffect, useRef, useState } from "preact/hooks";
 import { baseName, formatBytes, formatDateTime, pluralize } from "../lib/format.ts";
 import { s3 } from "../lib/request.ts";
@@ -27,7 +27,7 @@ export function Folder({ params }: PageProps) {
   const [selection, setSelection] = useState(new Set<string>());
   const [dialog, setDialog] = useState<DialogKind>();
   const prefix = folder + useDebounced(filter);
-  // Files that arrive one after the other do not have the list read again for each of them.
+  // Debounced, so that a batch of uploads does not reload the listing for every file.
   const uploadCount = useDebounced(useStore(completedUploads), 1000);
   const list = showVersions ? versions : listObjects;
   const pages = usePages((token) => list({ bucket, prefix, token }), ["objects", bucket, prefix, showVersions]);
@@ -41,7 +41,7 @@ export function Folder({ params }: PageProps) {
     setSelection(new Set());
   }, [bucket, folder]);
 
-  // The folder itself may be there as an empty object.
+  // Hide the empty object that marks the folder itself.
   const items = pages.items.filter((entry) => entry.key !== folder || entry.version);
   const select = (entry: Entry, isSelected: boolean) => {
     const next = new Set(selection);
@@ -179,7 +179,7 @@ export function Folder({ params }: PageProps) {
   );
 }
 
-/** One after the other: browsers drop downloads that begin at the same moment. */
+/** Starts the downloads one at a time: browsers drop those that start simultaneously. */
 async function downloadAll(bucket: string, entries: Entry[]): Promise<void> {
   for (const { key, version } of entries) {
     const link = document.createElement("a");
@@ -300,7 +300,7 @@ function DropArea({
       void droppedFiles(event.dataTransfer).then(onFiles, () => showToast("The dropped files could not be read."));
   };
   return (
-    // biome-ignore lint/a11y/noStaticElementInteractions: dropping is another way to do what the buttons do
+    // biome-ignore lint/a11y/noStaticElementInteractions: the upload buttons are the accessible alternative
     <div class="drop" onDragOver={handleDragOver} onDragLeave={() => setDragging(false)} onDrop={handleDrop}>
       {children}
       {isDragging && <p class="drop-hint">Drop to upload to {destination}</p>}

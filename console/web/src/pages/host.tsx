@@ -1,4 +1,4 @@
-// A node with its disks, and what can be done with them.
+// The page of one node: its disks and actions.
 import type { Cluster, Disk, Node } from "../lib/admin.ts";
 import { formatBytes, formatDuration, pluralize } from "../lib/format.ts";
 import { href } from "../lib/route.ts";
@@ -101,7 +101,7 @@ function DiskRow({ disk, node, hasDirectories }: { disk: Disk; node: Node; hasDi
   );
 }
 
-/** The way to a new disk, with the numbers that this cluster wants. */
+/** Instructions for replacing a disk, with an id that this cluster has not used. */
 function ReplaceDiskGuide({ disk, node, cluster }: { disk: Disk; node: Node; cluster: Cluster }) {
   const ids = cluster.nodes
     .flatMap(({ targets }) => targets.map(({ id }) => id))

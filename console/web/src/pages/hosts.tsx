@@ -1,4 +1,4 @@
-// All nodes, and those that wait to be let in.
+// The list of nodes, including those waiting to be added.
 import { useState } from "preact/hooks";
 import { type Node, updateNode } from "../lib/admin.ts";
 import { formatBytes, pluralize } from "../lib/format.ts";
@@ -8,7 +8,6 @@ import { ConfirmDialog } from "../ui/dialog.tsx";
 import { useCluster } from "./overview.tsx";
 import { isAllowed, type PageProps } from "./props.ts";
 
-/** More nodes than these are searched, and shown in parts. */
 const PAGE_SIZE = 100;
 
 export const STATES: Record<Node["state"], { kind: "ok" | "warning" | "critical" | "plain"; label: string }> = {
@@ -25,7 +24,7 @@ export const nodeUsage = (node: Node): { used: number; capacity: number } => ({
   capacity: node.targets.reduce((sum, disk) => sum + (disk.capacity_bytes ?? 0), 0),
 });
 
-/** The host's part of `tcp:10.0.0.7:9100`. Shared memory is reached by a path instead. */
+/** Extracts the hosts from endpoints like `tcp:10.0.0.7:9100`. Shared memory endpoints are paths and have none. */
 export const nodeHosts = (node: Node): string => {
   const names = node.endpoints.map((endpoint) => endpoint.match(/^[a-z]+:(.+):\d+$/)?.[1]);
   return [...new Set(names.filter(Boolean))].join(", ");

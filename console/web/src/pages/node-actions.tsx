@@ -1,4 +1,4 @@
-// What can be done with a node in the state that it is in. Each deed says first what will happen.
+// The actions available for a node in its current state. Each one asks for confirmation.
 import { useState } from "preact/hooks";
 import { type Cluster, type Node, type NodeAction, updateNode } from "../lib/admin.ts";
 import { formatBytes } from "../lib/format.ts";
@@ -8,12 +8,12 @@ import { nodeUsage } from "./hosts.tsx";
 
 interface ActionSpec {
   action: NodeAction;
-  /** On the button. */
+  /** The label of the action's button, and of the dialog's. */
   confirmLabel: string;
   title: string;
-  /** Beside it: when one wants it. */
+  /** Shown next to the button: when to use the action. */
   hint: string;
-  /** In the question: what will happen. */
+  /** Shown in the dialog: what will happen. */
   confirmation: string;
   isDangerous?: boolean;
   options?: Record<string, unknown>;
@@ -28,7 +28,7 @@ export function availableActions(node: Node): ActionSpec[] {
     hint: "Use this if the node and its disks are permanently lost.",
     confirmation: `Node ${node.id} is permanently removed from the cluster, and its data (${usedBytes}) is rebuilt immediately from the other nodes. The request is rejected if objects would be lost.`,
     isDangerous: true,
-    // What it held is being rebuilt already: it goes when nothing needs it.
+    // If all its disks are already marked lost, the rebuild has started, and the removal needs no force.
     options: node.targets.every((disk) => disk.state === "lost") ? {} : { force: true },
   };
   const drain: ActionSpec = {

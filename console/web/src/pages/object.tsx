@@ -1,4 +1,4 @@
-// An object: what it is, what is in it, and its versions.
+// The page of one object: its metadata, preview and versions.
 import { useState } from "preact/hooks";
 import { ApiError } from "../lib/errors.ts";
 import { baseName, formatBytes, formatDateTime } from "../lib/format.ts";
@@ -17,7 +17,7 @@ import type { PageProps } from "./props.ts";
 import { ShareDialog } from "./share.tsx";
 import { Tags } from "./tags.tsx";
 
-/** So that the browser saves it under its name, whatever it is. */
+/** A URL that makes the browser save the object under its name, regardless of its content type. */
 export function download(bucket: string, key: string, version?: string): string {
   const name = encodeURIComponent(baseName(key)).replaceAll("'", "%27");
   const query = { versionId: version, "response-content-disposition": `attachment; filename*=UTF-8''${name}` };
@@ -33,7 +33,7 @@ export function ObjectPage({ params }: PageProps) {
   const [pending, setPending] = useState<"delete" | "share">();
   const isNotFound = info.error instanceof ApiError && info.error.status === 404;
   const entry: Entry = { key, isFolder: false, bytes: info.value?.bytes ?? 0, version };
-  // An address is signed when it is used: one that was made with the page may have ended.
+  // Sign the URL on click: one that was signed at render time may have expired.
   const save = (event: { currentTarget: HTMLAnchorElement }) => {
     event.currentTarget.href = download(bucket, key, version);
   };
@@ -127,7 +127,7 @@ function Versions({ bucket, objectKey: key, selectedVersion, reload }: VersionsP
     return items.filter((entry) => entry.key === key);
   }, ["versions", bucket, key]);
   const status = useLoad(() => versioning(bucket), ["versioning", bucket, pending?.version]);
-  // A bucket without versions has one of each file, which is called “null”.
+  // Nothing to show for a single version, such as the “null” version in an unversioned bucket.
   if (!history.value || (history.value.length < 2 && !history.value[0]?.isDeleteMarker)) return null;
   const mayReplaceNull = !pending?.isDeleteMarker && !status.isLoading && status.value !== "Enabled";
   const onConfirm = async () => {

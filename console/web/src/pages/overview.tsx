@@ -1,4 +1,4 @@
-// How the cluster fares: what is wrong first, and what may be done about it.
+// The cluster overview: health, problems and their remedies, capacity and traffic.
 import type { ComponentChildren } from "preact";
 import { type Cluster, getCluster, type Node } from "../lib/admin.ts";
 import { formatBytes, formatCount, formatDuration, pluralize } from "../lib/format.ts";
@@ -44,7 +44,7 @@ function Report({ cluster }: { cluster: Cluster }) {
   );
 }
 
-/** How long a node has been silent, and what follows. */
+/** Describes how long a node has been down and what happens next. */
 function describeOutage(node: Node): string {
   if (node.state === "out") return "is out of service. Its data is being rebuilt on the other nodes.";
   const seconds = (node.silent_ms ?? 0) / 1000;
@@ -52,7 +52,7 @@ function describeOutage(node: Node): string {
   return `${summary}. If it stays down for ten minutes (node_out_after_ms), its data is rebuilt on the other nodes.`;
 }
 
-/** Notes about what is listed here with what to do about it. */
+/** Health notes that duplicate the entries with buttons below. Must match the wording in the crate `report`. */
 const DUPLICATE_NOTES = /^(disk (is )?out of service|new disks (are )?wait)/i;
 
 function Problems({ cluster }: { cluster: Cluster }) {

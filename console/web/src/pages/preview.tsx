@@ -1,4 +1,4 @@
-// The beginning of an object, as far as it can be shown without running anything that is in it: HTML is text here.
+// Previews an object without executing its content: HTML is shown as text.
 import { useState } from "preact/hooks";
 import { parseCsv } from "../lib/csv.ts";
 import { decodeText, previewKind } from "../lib/file-types.ts";
@@ -39,9 +39,9 @@ export function Preview(props: PreviewProps) {
   return (
     <section aria-label="Preview" class="preview">
       {kind === "image" && <img src={source} alt={key} onError={handleError} />}
-      {/* biome-ignore lint/a11y/useMediaCaption: files come without captions */}
+      {/* biome-ignore lint/a11y/useMediaCaption: uploaded files have no captions */}
       {kind === "video" && <video src={source} controls preload="metadata" onError={handleError} />}
-      {/* biome-ignore lint/a11y/useMediaCaption: files come without captions */}
+      {/* biome-ignore lint/a11y/useMediaCaption: uploaded files have no captions */}
       {kind === "audio" && <audio src={source} controls preload="metadata" onError={handleError} />}
       {kind === "text" && <TextPreview {...props} />}
     </section>
@@ -70,7 +70,7 @@ function TextPreview({ bucket, objectKey: key, version, about }: PreviewProps) {
 }
 
 function Table({ rows: [head, ...body] }: { rows: string[][] }) {
-  // Cells and rows of a table have nothing but their place.
+  // Rows and cells have no identity other than their index.
   return (
     <div class="scrollable">
       <table>

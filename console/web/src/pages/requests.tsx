@@ -1,4 +1,4 @@
-// Who did what: the newest requests that this gateway remembers.
+// The latest entries of this gateway's audit log.
 import { Fragment } from "preact";
 import { useState } from "preact/hooks";
 import { type AuditEntry, getAuditLog } from "../lib/admin.ts";

@@ -1,4 +1,4 @@
-// What a bucket is set to: who may use it, versions, tags.
+// The settings of a bucket: permissions, versioning and tags.
 import { useState } from "preact/hooks";
 import { href, navigate } from "../lib/route.ts";
 import { getTags, putTags } from "../lib/s3.ts";
@@ -59,7 +59,6 @@ export function Settings({ params, me }: PageProps) {
   );
 }
 
-/** What people want most often, to begin with. */
 function policyTemplates(bucket: string): Record<string, unknown> {
   const statement = (principal: unknown, write: boolean) => ({
     Version: "2012-10-17",

@@ -1,4 +1,4 @@
-// Links for people who have no keys: to a file, or to a page that lists what is in folders.
+// Presigned links to a file, or to a page that lists the files in folders.
 import { useState } from "preact/hooks";
 import { ApiError } from "../lib/errors.ts";
 import { baseName, formatCount, formatExpiry, pluralize } from "../lib/format.ts";
@@ -16,10 +16,10 @@ const LIFETIMES = [
   { seconds: 86_400, label: "1 day" },
   { seconds: 604_800, label: "1 week" },
 ];
-/** Longer pages are of no use to who reads them. */
+/** Longer share pages would be unusable. */
 const FILES_MAX = 10_000;
 
-/** Keys that live as long as the link is to: a link ends with what signed it. */
+/** Credentials that stay valid for `seconds`, if any: a link expires with the credentials that signed it. */
 export function keysFor(seconds: number): Keys | undefined {
   const signInKeys = getSignInKeys();
   if (signInKeys && !signInKeys.token) return signInKeys;
@@ -47,7 +47,7 @@ export function ShareDialog({ bucket, folder, entries, onClose, version }: Share
   const onlyKey = first && entries.length === 1 ? first.key : undefined;
   const name =
     onlyKey === undefined ? pluralize(entries.length, "entry", "entries") : onlyKey ? baseName(onlyKey) : bucket;
-  // A user who brought temporary credentials has no others.
+  // A user who signed in with temporary credentials has no long-term key to enter.
   const expiresTooSoon = !keys && Boolean(session.value && session.value.keys.accessKey === session.value.accessKey);
   return (
     <Dialog title={`Share “${name}”`} onClose={onClose}>
@@ -108,7 +108,7 @@ interface FileProps {
 }
 
 function FileLink({ bucket, objectKey, seconds, keys, version }: FileProps) {
-  // The address holds the time that it was made at: it stays the same while it is looked at.
+  // The URL contains its signing time, so keep it in state to stop it from changing on every render.
   const [link, setLink] = useState<{ inputs: string; url: string; error?: unknown; expires: Date }>();
   const inputs = JSON.stringify([bucket, objectKey, seconds, keys.accessKey, version]);
   if (link?.inputs !== inputs) {
@@ -164,9 +164,9 @@ interface FolderProps {
 }
 
 interface FolderLinkState {
-  /** Of the page, once it is stored. */
+  /** The link to the share page, once it is stored. */
   url?: string;
-  /** Of the page in memory, for who may not store it. */
+  /** The share page as a download, if the user is not allowed to store it. */
   blobUrl?: string;
   name: string;
   files: number;

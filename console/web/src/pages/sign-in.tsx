@@ -1,10 +1,10 @@
-// Signing in, with keys or by a provider of OpenID Connect.
+// The sign-in page, for access keys and OpenID Connect providers.
 import { useEffect, useState } from "preact/hooks";
 import { loadSignInInfo, signIn, signInInfo, signInWithToken, signOutReason } from "../lib/session.ts";
 import { useStore } from "../lib/store.ts";
 import { ErrorNotice, Field, Heading, Loading } from "../ui/components.tsx";
 
-/** What a provider has sent back, which is taken out of the address at once. */
+/** Reads the result of an OpenID Connect sign-in from the URL's fragment, and removes it from the URL. */
 function takeCallbackParams(): URLSearchParams | undefined {
   if (!/^#(id_token|error)=/.test(location.hash)) return undefined;
   const params = new URLSearchParams(location.hash.slice(1));

@@ -1,10 +1,10 @@
-// The tags of a bucket or an object.
+// The tag editor for buckets and objects.
 import { useState } from "preact/hooks";
 import { ErrorNotice, showToast } from "../ui/components.tsx";
 import { useLoad } from "../ui/load.ts";
 
 interface TagsProps {
-  /** What they belong to, so that those of something else are asked for anew. */
+  /** Identifies the bucket or object; the tags are reloaded when it changes. */
   cacheKey: string;
   load: () => Promise<[string, string][]>;
   save: (tags: [string, string][]) => Promise<void>;

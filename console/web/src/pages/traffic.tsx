@@ -1,4 +1,4 @@
-// What the gateway is asked for, now: rates are differences of what it has counted.
+// The gateway's current request rates and latencies.
 import { useEffect, useRef, useState } from "preact/hooks";
 import { getTraffic, type Traffic } from "../lib/admin.ts";
 import { formatBytes, formatLatency, formatRate } from "../lib/format.ts";

@@ -1,16 +1,16 @@
-// The files that are being sent, on every page.
+// The upload progress panel, shown on every page.
 import { useEffect, useRef, useState } from "preact/hooks";
 import { formatBytes, formatDuration, pluralize } from "../lib/format.ts";
 import { useStore } from "../lib/store.ts";
 import { cancel, clearFinished, isActive, resume, type Upload, uploads } from "../lib/uploads.ts";
 
-/** Of thousands of files, only those are listed that one can read. */
+/** Keeps the panel usable when thousands of files are queued. */
 const MAX_LISTED = 50;
-/** A list of files that have all arrived goes by itself, ms. */
+/** The panel closes this long after all uploads have succeeded. */
 const AUTO_CLOSE_MS = 10_000;
 const ORDER = { failed: 0, running: 1, waiting: 2, cancelled: 3, done: 4 };
 
-/** Bytes a second, of the last moments. */
+/** Bytes per second over the last ten seconds. */
 function useSpeed(sent: number): number {
   const samples = useRef<[number, number][]>([]);
   const now = Date.now();

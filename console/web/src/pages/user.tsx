@@ -1,4 +1,4 @@
-// A user: its access keys, and what it may do.
+// The page of one user: access keys and permissions.
 import { useState } from "preact/hooks";
 import { formatDateTime } from "../lib/format.ts";
 import {

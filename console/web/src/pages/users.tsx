@@ -1,4 +1,4 @@
-// The users that IAM knows.
+// The list of IAM users.
 import { useState } from "preact/hooks";
 import { formatDateTime } from "../lib/format.ts";
 import { createUser, listUsers, SecretKeyRequired } from "../lib/iam.ts";

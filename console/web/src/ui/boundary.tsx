@@ -1,4 +1,4 @@
-// A page that fails says so, and leaves the rest of the console as it is.
+// Shows a page's rendering error without breaking the rest of the console.
 import { Component, type ComponentChildren } from "preact";
 import { ErrorNotice } from "./components.tsx";
 

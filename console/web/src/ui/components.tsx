@@ -1,4 +1,4 @@
-// Small parts that all pages are made of.
+// Small components shared by all pages.
 import type { ComponentChildren } from "preact";
 import { useEffect, useId, useRef } from "preact/hooks";
 import { errorMessage } from "../lib/errors.ts";
@@ -7,7 +7,7 @@ import type { Pages } from "./load.ts";
 
 type Children = { children?: ComponentChildren };
 
-/** What was done, for who sees it and for who hears it. */
+/** The current confirmation message, which is also announced to screen readers. */
 const toast = new Store<{ text: string; number: number } | undefined>(undefined);
 let toastCount = 0;
 
@@ -28,7 +28,7 @@ export function Toast() {
   );
 }
 
-/** The page's heading. It takes the focus when the page is new, so that screen readers begin there. */
+/** The page's heading. Takes the focus on mount, so that screen readers start there. */
 export function Heading({ children }: Children) {
   const ref = useRef<HTMLHeadingElement>(null);
   useEffect(() => {
@@ -66,7 +66,7 @@ export function Loading({ what = "Loading" }: { what?: string }) {
 type Kind = "ok" | "warning" | "critical" | "plain";
 const ICONS: Record<Kind, string> = { ok: "✓", warning: "!", critical: "✕", plain: "·" };
 
-/** A state: a sign and a word, since colours alone say nothing to some. */
+/** An icon and a label, so that the status does not depend on colour alone. */
 export function Status({ kind, children }: Children & { kind: Kind }) {
   return (
     <span class={`state ${kind}`}>
@@ -78,7 +78,6 @@ export function Status({ kind, children }: Children & { kind: Kind }) {
   );
 }
 
-/** How full something is, 0 to 100. */
 export function UsageBar({ percent, label }: { percent: number; label: string }) {
   const width = Math.min(100, Math.max(0, percent));
   const kind = width >= 90 ? "critical" : width >= 80 ? "warning" : "";
@@ -100,7 +99,7 @@ interface FieldProps {
   placeholder?: string;
   required?: boolean;
   autofocus?: boolean;
-  /** For text of several lines. */
+  /** If set, renders a textarea with this many rows. */
   rows?: number;
   pattern?: string;
   list?: string[];
@@ -112,7 +111,7 @@ export function Field({ label, value, onInput, hint, rows, list, autofocus, ...r
   useEffect(() => {
     if (autofocus) ref.current?.focus();
   }, [autofocus]);
-  // The types of Preact know which attributes each type of input has, and not that the type may vary.
+  // Untyped, because Preact's attribute types depend on the input's `type`, which varies here.
   const common: Record<string, unknown> = { id, value, autocapitalize: "off", autocorrect: "off", spellcheck: false };
   if (hint) common["aria-describedby"] = `${id}-hint`;
   if (list?.length) common.list = `${id}-list`;
@@ -144,7 +143,7 @@ export function Field({ label, value, onInput, hint, rows, list, autofocus, ...r
 interface SelectProps {
   label: string;
   value: string;
-  /** Values, and what is shown for them. */
+  /** Pairs of value and label. */
   options: [string, string][];
   onChange: (value: string) => void;
 }
@@ -183,7 +182,7 @@ export function Pager({ pages, size, what }: { pages: Pages<unknown>; size: numb
   );
 }
 
-/** Text to be copied. The clipboard's API is there on secure origins alone. */
+/** A read-only field with a copy button. Falls back to `execCommand`, since the Clipboard API needs a secure origin. */
 export function CopyField({ label, text, rows }: { label: string; text: string; rows?: number }) {
   const id = useId();
   const ref = useRef<HTMLTextAreaElement & HTMLInputElement>(null);

@@ -1,4 +1,4 @@
-// Questions. The browser's own dialog keeps the focus in it, and Escape closes it.
+// Modal dialogs. The native element traps the focus and closes on Escape.
 import type { ComponentChildren } from "preact";
 import { useEffect, useId, useRef, useState } from "preact/hooks";
 import { ApiError } from "../lib/errors.ts";
@@ -36,15 +36,14 @@ export function Dialog({ title, onClose, children, isWide }: DialogProps) {
 
 interface ConfirmDialogProps {
   title: string;
-  /** What will happen. */
+  /** Describes what will happen. */
   children: ComponentChildren;
-  /** What the button says that does it. */
   confirmLabel: string;
   isDangerous?: boolean;
-  /** Does it; what a refusal says can be overridden comes as options. */
+  /** Performs the action. `overrides` holds the override options that the user has checked. */
   onConfirm: (overrides: Record<string, true>) => Promise<void>;
   onClose: () => void;
-  /** It cannot be done yet: something is not filled in. */
+  /** Disables the confirm button while required input is missing. */
   isIncomplete?: boolean;
   isWide?: boolean;
 }
@@ -54,7 +53,7 @@ const OVERRIDES: Record<string, string> = {
   accept_loss: "Proceed anyway: I accept the loss of these objects",
 };
 
-/** Asks before something is done. A refusal that the user may override is shown with a box to tick. */
+/** Confirms an action. If it fails with an error that can be overridden, offers a checkbox for that. */
 export function ConfirmDialog({
   title,
   children,

@@ -1,16 +1,16 @@
-// What a page shows comes from the gateway: asked for once, again and again, or page by page.
+// Hooks that load data from the gateway: once, periodically or page by page.
 import { type Inputs, useCallback, useEffect, useRef, useState } from "preact/hooks";
 import type { Page } from "../lib/s3.ts";
 
 export interface Loaded<T> {
-  /** The newest answer. It stays while another one is on its way. */
+  /** The latest result. Kept while a reload is in flight. */
   value: T | undefined;
   error: unknown;
   isLoading: boolean;
   reload: () => void;
 }
 
-/** Asks whenever an input changes, and every so many ms if that is given; not while nobody looks. */
+/** Loads whenever an input changes, and every `intervalMs` if that is set. Pauses while the tab is hidden. */
 export function useLoad<T>(load: (signal: AbortSignal) => Promise<T>, inputs: Inputs, intervalMs = 0): Loaded<T> {
   const [state, setState] = useState<{ key: string; value?: T; error?: unknown; isLoading: boolean }>({
     key: "",
@@ -60,13 +60,13 @@ export function useLoad<T>(load: (signal: AbortSignal) => Promise<T>, inputs: In
 
 export interface Pages<T> extends Loaded<Page<T>> {
   items: T[];
-  /** Counted from 0. */
+  /** Zero-based. */
   page: number;
   next?: (() => void) | undefined;
   previous?: (() => void) | undefined;
 }
 
-/** A list that is too long for one answer. It begins anew when an input changes. */
+/** A paginated listing. Returns to the first page when an input changes. */
 export function usePages<T>(load: (token: string | undefined) => Promise<Page<T>>, inputs: Inputs): Pages<T> {
   const key = JSON.stringify(inputs);
   const [position, setPosition] = useState<{ key: string; tokens: (string | undefined)[] }>({
@@ -85,7 +85,7 @@ export function usePages<T>(load: (token: string | undefined) => Promise<Page<T>
   };
 }
 
-/** The value, when it has not changed for a moment: nobody asks the gateway for every letter that is typed. */
+/** Returns the value once it has been stable for `ms`, so that typing does not send a request per keystroke. */
 export function useDebounced<T>(value: T, ms = 250): T {
   const [debounced, setDebounced] = useState(value);
   const isFirstRender = useRef(true);

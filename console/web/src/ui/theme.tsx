@@ -1,4 +1,4 @@
-// Light or dark: as the system has it, unless the user says otherwise.
+// The theme selector. The default follows the system's setting.
 import { useEffect, useState } from "preact/hooks";
 import { Select } from "./components.tsx";
 

@@ -1,4 +1,4 @@
-// Asks for the secret key that a page which was loaded anew does not have.
+// Asks for the secret key, which the console no longer has after a page reload.
 import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
 import { session, unlock } from "../lib/session.ts";

@@ -1,4 +1,4 @@
-// A cluster of this machine for as long as a test takes, and the browser that looks at its console.
+// Starts a local cluster and a browser for the end-to-end test.
 import { spawn } from "node:child_process";
 import { existsSync } from "node:fs";
 import { mkdtemp, readdir, readFile, rm } from "node:fs/promises";
@@ -21,7 +21,7 @@ function freePort() {
   });
 }
 
-/** Starts it, and resolves when it serves. It ends with this process, whatever happens to that. */
+/** Resolves once the cluster is ready. The cluster exits with this process, even if that is killed. */
 export async function start(program, options = []) {
   const directory = await mkdtemp(join(tmpdir(), "tenfour-console-"));
   const [s3, console] = [await freePort(), await freePort()];
@@ -61,7 +61,7 @@ export async function start(program, options = []) {
   };
 }
 
-/** Sends a signal to one of the cluster's processes, such as `node-07`, which is known by its folder. */
+/** Signals one of the cluster's processes, identified by its directory name, such as `node-07`. */
 async function signalProcess(data, name, signal) {
   for (const id of (await readdir("/proc")).filter((entry) => /^\d+$/.test(entry))) {
     const line = await readFile(`/proc/${id}/cmdline`, "utf8").catch(() => "");
@@ -77,7 +77,7 @@ export async function launchBrowser() {
     .flatMap((directory) => ["chromium", "google-chrome"].map((name) => join(directory, name)));
   const executablePath = env.CHROMIUM ?? candidates.find(existsSync);
   if (!executablePath) throw new Error("the test needs Chromium; on Debian: sudo apt-get install chromium");
-  // It is to reach for nothing but the cluster.
+  // Keep the browser from contacting anything but the cluster.
   const offlineFlags = [
     "--disable-background-networking",
     "--disable-component-update",
