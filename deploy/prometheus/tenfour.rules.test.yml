@@ -1,8 +1,8 @@
-# Run by `promtool test rules tenfour.rules.test.yml`: a cluster with four nodes, well at first and then with one thing wrong at a time.
+# Run with `promtool test rules tenfour.rules.test.yml`: a four-node cluster, first healthy and then with one fault at a time.
 rule_files: [tenfour.rules.yml]
 evaluation_interval: 1m
 tests:
-  # Nothing is wrong, and nobody is woken.
+  # A healthy cluster fires no alerts.
   - name: healthy
     interval: 1m
     input_series:
@@ -89,8 +89,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "page", job: "tenfour", instance: "a:9014"}
             exp_annotations:
-              summary: "Some objects cannot be read until nodes return"
-              description: "`tenfour status` names the nodes that are down. Start them before anything else."
+              summary: "Some objects are unreadable because too many nodes are down"
+              description: "Run `tenfour status` to list the nodes that are down, and start them first."
   - name: TenfourNoNodeMayBeLost
     interval: 1m
     input_series:
@@ -106,7 +106,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "page", job: "tenfour", instance: "a:9014"}
             exp_annotations:
-              summary: "The next node that is lost makes objects unreadable"
+              summary: "One more node failure will make objects unreadable"
   - name: TenfourNoDiskMayBeLost
     interval: 1m
     input_series:
@@ -120,7 +120,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "page", job: "tenfour", instance: "a:9014"}
             exp_annotations:
-              summary: "The next disk that is lost makes objects unreadable"
+              summary: "One more disk failure will make objects unreadable"
   - name: TenfourStripesNotCounted
     interval: 1m
     input_series:
@@ -131,8 +131,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "ticket", job: "tenfour", instance: "a:9014"}
             exp_annotations:
-              summary: "Fewer nodes may be lost than is told"
-              description: "Too many shards are elsewhere than at home to be looked at in each scrape. `tenfour status` looks for longer."
+              summary: "The cluster may tolerate fewer node failures than reported"
+              description: "Too many shards are misplaced to check them all within one scrape. Run `tenfour status`, which scans for longer."
   - name: TenfourNodeDown
     interval: 1m
     input_series:
@@ -146,7 +146,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "ticket", job: "tenfour", instance: "a:9014", node: "3", rack: "r"}
             exp_annotations:
-              summary: "Node 3 in r does not serve"
+              summary: "Node 3 in r is down"
   - name: TenfourDiskOut
     interval: 1m
     input_series:
@@ -175,7 +175,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "page", job: "tenfour", instance: "a:9014"}
             exp_annotations:
-              summary: "The next metadata replica that is lost stops the cluster, or it has stopped"
+              summary: "The metadata service has lost quorum, or will lose it if one more replica fails"
   - name: TenfourMetadataSilent
     interval: 1m
     input_series:
@@ -186,7 +186,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "page", job: "tenfour", instance: "a:9014"}
             exp_annotations:
-              summary: "The metadata service does not answer, or nothing is heard of its exporter"
+              summary: "The metadata service is not responding, or its exporter is not being scraped"
   - name: TenfourMetadataNotWrittenOut
     interval: 1m
     input_series:
@@ -197,8 +197,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "page", job: "tenfour", instance: "a:9014", replica: "1", group: "1"}
             exp_annotations:
-              summary: "Metadata replica 1 no longer writes out group 1"
-              description: "Its memory and its disk fill up until it ends. Start it again; the others serve meanwhile."
+              summary: "Metadata replica 1 has stopped flushing group 1"
+              description: "Its memory and disk usage will grow until it exits. Restart it; the other replicas keep serving."
   - name: TenfourMetadataBackupOld
     interval: 1m
     input_series:
@@ -209,7 +209,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "ticket", job: "tenfour", instance: "a:9014"}
             exp_annotations:
-              summary: "The newest backup of the metadata is 7h 0m 0s old"
+              summary: "The latest metadata backup is 7h 0m 0s old"
   - name: TenfourMetadataBackupMissing
     interval: 1m
     input_series:
@@ -220,7 +220,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "ticket", job: "tenfour", instance: "a:9014"}
             exp_annotations:
-              summary: "There is no backup of the metadata"
+              summary: "No metadata backup exists"
   - name: TenfourEventsNotTaken
     interval: 1m
     input_series:
@@ -231,8 +231,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "ticket", job: "tenfour", instance: "a:9014", target: "hook"}
             exp_annotations:
-              summary: "The target hook does not take its events"
-              description: "`tenfour status` says why. They wait for it, up to 100,000 in each metadata group; then new ones are dropped."
+              summary: "Event target hook is not accepting events"
+              description: "Run `tenfour status` for the cause. Up to 100,000 events are queued per metadata group; after that, new events are dropped."
   - name: TenfourWrongMasterKey
     interval: 1m
     input_series:
@@ -244,7 +244,7 @@ tests:
           - exp_labels: {severity: "page", job: "tenfour", instance: "a:9014", gateway: "gateway-1"}
             exp_annotations:
               summary: "gateway-1 cannot read encrypted objects"
-              description: "It has another master key than the one that seals the cluster's encryption keys. Its log names that one; `tenfour admin kms status` checks the file."
+              description: "Its master key is not the one that wraps the cluster's encryption keys. Its log names the expected key; check the key file with `tenfour admin kms status`."
   - name: TenfourFillingUp
     interval: 1m
     input_series:
@@ -256,7 +256,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "ticket", job: "tenfour", instance: "a:9014"}
             exp_annotations:
-              summary: "15% of the room for objects is left"
+              summary: "15% of the usable capacity is free"
               description: "Add nodes or disks, or delete objects."
   - name: TenfourFullDisksNarrow
     interval: 1m
@@ -269,8 +269,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "ticket", job: "tenfour", instance: "a:9014"}
             exp_annotations:
-              summary: "New objects survive the loss of fewer nodes, since some disks are full"
-              description: "`tenfour status` names the fullest one. Add nodes or disks, or delete objects."
+              summary: "Some disks are full, so new objects tolerate fewer node failures"
+              description: "Run `tenfour status` to find the fullest disk. Add nodes or disks, or delete objects."
   - name: TenfourNearlyFull
     interval: 1m
     input_series:
@@ -282,7 +282,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "page", job: "tenfour", instance: "a:9014"}
             exp_annotations:
-              summary: "5% of the room for objects is left, and PUTs will be refused soon"
+              summary: "5% of the usable capacity is free; PUTs will be rejected soon"
   - name: TenfourDiskNearlyFull
     interval: 1m
     input_series:
@@ -300,7 +300,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "ticket", job: "tenfour", instance: "a:9014", node: "2", target: "20"}
             exp_annotations:
-              summary: "Disk 20 of node 2 is 95% full, others less"
+              summary: "Disk 20 of node 2 is 95% full"
   - name: TenfourDiskSlow
     interval: 1m
     input_series:
@@ -318,7 +318,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "ticket", job: "tenfour", instance: "a:9014", node: "2", target: "20"}
             exp_annotations:
-              summary: "Disk 20 of node 2 takes 200ms for a flush, five times as long as others"
+              summary: "Disk 20 of node 2 takes 200ms per flush, over five times the median"
   - name: TenfourDiskHangs
     interval: 1m
     input_series:
@@ -332,7 +332,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "ticket", job: "tenfour", instance: "a:9014", node: "2", target: "20"}
             exp_annotations:
-              summary: "Disk 20 of node 2 has not answered for 1m 0s"
+              summary: "Disk 20 of node 2 has not responded for 1m 0s"
   - name: TenfourDiskErrors
     interval: 1m
     input_series:
@@ -346,8 +346,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "ticket", job: "tenfour", instance: "a:9014", node: "2", target: "20"}
             exp_annotations:
-              summary: "Disk 20 of node 2 fails reads or writes"
-              description: "What it cannot read is rebuilt from other disks. Replace it when that goes on."
+              summary: "Disk 20 of node 2 has read or write errors"
+              description: "Unreadable shards are rebuilt from other disks. Replace the disk if the errors continue."
   - name: TenfourRequestsFail
     interval: 1m
     input_series:
@@ -360,7 +360,7 @@ tests:
           - exp_labels: {severity: "page", job: "tenfour", instance: "a:9014", gateway: "gateway-1"}
             exp_annotations:
               summary: "gateway-1 fails 25% of its requests"
-              description: "`tenfour_gateway_request_errors_total` has the codes, and the gateway's log the reasons."
+              description: "See `tenfour_gateway_request_errors_total` for the error codes, and the gateway's log for the causes."
   - name: TenfourMetadataSlow
     interval: 1m
     input_series:
@@ -372,5 +372,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "ticket", job: "tenfour", instance: "a:9014", replica: "1"}
             exp_annotations:
-              summary: "Metadata replica 1 takes 200ms to write its log"
-              description: "Every PUT waits for most of the replicas. Its disk is slow, or shared with something that is not."
+              summary: "Metadata replica 1 takes 200ms to flush its Raft log"
+              description: "Every PUT waits for a majority of the replicas. Check whether this replica's disk is slow or shared with another workload."
