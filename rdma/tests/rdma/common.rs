@@ -82,8 +82,6 @@ pub struct Fabric {
     pub server: Domain,
     pub client: Domain,
     pub listener: Listener,
-    pub key: ClusterKey,
-    pub provider: Provider,
     pub folder: TempDir,
 }
 
@@ -122,7 +120,7 @@ impl Fabric {
         let server = open(provider, &key, "server", tunables.clone());
         let client = open(provider, &key, "client", tunables);
         let listener = server.listen(&endpoint(provider, &folder)).await.unwrap();
-        Self { server, client, listener, key, provider, folder }
+        Self { server, client, listener, folder }
     }
 
     /// (client's end, server's end)
