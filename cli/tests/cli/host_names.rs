@@ -2,9 +2,7 @@
 //!
 //! Each process has a file of the test's own in the place of `/etc/hosts`, and asks nobody else for names. Only root can do that.
 
-mod common;
-
-use common::{Process, block_on, free_ports, program, signal, soon};
+use crate::common::{Process, TestFolder, block_on, free_ports, program, signal, soon};
 use std::fs::File;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -21,7 +19,7 @@ const INSIDE: &str =
 
 /// The cluster's files, and the ports of its processes.
 struct HostFiles {
-    folder: tempfile::TempDir,
+    folder: TestFolder,
     ports: u16,
 }
 
@@ -94,7 +92,7 @@ fn stop(mut process: Process) {
 }
 
 fn cluster() -> HostFiles {
-    let place = HostFiles { folder: tempfile::tempdir().expect("a temporary folder"), ports: free_ports(3) };
+    let place = HostFiles { folder: TestFolder::new(), ports: free_ports(3) };
     let (root, meta, node, gateway) =
         (place.folder.path().display(), place.ports, place.ports + 1, place.ports + 2);
     place.write("nsswitch", "hosts: files\n");

@@ -1,8 +1,6 @@
 //! What the program says, and how it ends, where no cluster is needed for it.
 
-mod common;
-
-use common::program;
+use crate::common::program;
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;

@@ -1,8 +1,6 @@
 //! Disks of unequal size are filled to the brim: what was acknowledged survives the loss of two nodes, and everybody says so.
 
-mod common;
-
-use common::{Process, TestFolder, Up, block_on, fetched, program, signal};
+use crate::common::{Process, TestFolder, Up, block_on, fetched, program, signal};
 use std::fs::Permissions;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;

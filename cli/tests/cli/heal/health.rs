@@ -1,7 +1,7 @@
 //! The text, the JSON, the check and the metrics agree on the health of one host with five disks, and follow the loss of a disk.
 
+use super::{is_full, target, wait_until};
 use crate::common::{Process, TestFolder, Up, block_on, fetched, program, soon};
-use crate::{is_full, target, wait_until};
 use serde_json::json;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};

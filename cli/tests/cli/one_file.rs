@@ -1,8 +1,6 @@
 //! A cluster of three hosts from one file, by the manual's commands: each host has an address of its own, and the usual ports.
 
-mod common;
-
-use common::{Process, block_on, program, signal, soon};
+use crate::common::{Process, TestFolder, block_on, program, signal, soon};
 use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -37,7 +35,7 @@ fn wait_until_ready(folder: &Path, host: &str, role: &str) {
 
 #[test]
 fn three_hosts_are_a_cluster_by_one_file() {
-    let place = tempfile::tempdir().expect("a temporary folder");
+    let place = TestFolder::new();
     let folder = place.path().join("etc");
     let shown = folder.display().to_string();
     let disks = format!("{}/disk-{{1...2}}", place.path().display());

@@ -1,8 +1,6 @@
 //! Groups of the metadata are split, and move to another replica, while clients write, read and list, and while whoever leads them is killed.
 
-mod common;
-
-use common::{Process, TestFolder, Up, block_on, free_ports, program, signal};
+use crate::common::{Process, TestFolder, Up, block_on, free_ports, program, signal};
 use std::fs::File;
 use std::net::SocketAddr;
 use std::process::Command;

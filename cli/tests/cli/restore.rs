@@ -1,10 +1,9 @@
 //! The metadata of a whole cluster is lost, and comes back from a backup on its nodes' disks, or from the replica that is left.
 
-mod common;
 mod recovery;
 
+use crate::common::{Process, TestFolder, Up, block_on, program, signal, soon};
 use bytes::Bytes;
-use common::{Process, TestFolder, Up, block_on, program, signal, soon};
 use rustix::process::geteuid;
 use std::fs;
 use std::os::unix::fs::chown;

@@ -1,8 +1,6 @@
 //! The choice of transport, as an operator and a client see it.
 
-mod common;
-
-use common::{TestFolder, Up, block_on, program, python_tool};
+use crate::common::{TestFolder, Up, block_on, program, python_tool};
 use std::process::Command;
 use tenfour_client::Pattern;
 

@@ -1,8 +1,6 @@
 //! The benchmarks of RDMA, as an operator runs them: they print their tables, and what they read is what was stored.
 
-mod common;
-
-use common::{TestFolder, Up, free_ports, program};
+use crate::common::{TestFolder, Up, free_ports, program};
 use std::path::Path;
 use std::process::{Command, Output};
 use tenfour_daemon::config::Credentials;
@@ -20,6 +18,8 @@ fn succeeded(arguments: &[&str]) -> String {
 
 #[test]
 fn the_fabric_is_measured_on_shm_and_tcp() {
+    // The benchmark takes all cores, so no cluster may run meanwhile.
+    let _turn = TestFolder::new();
     let text = succeeded(&["fabric", "--fabric", "shm,tcp", "--sizes", "4KiB", "--milliseconds", "50"]);
     for kind in ["WRITE", "WRITE+imm", "READ", "SEND", "grant"] {
         for fabric in ["shm", "tcp"] {

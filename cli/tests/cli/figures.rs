@@ -1,8 +1,6 @@
 //! What operators see of a cluster that runs: which disk is slow, metrics, traces, logs, and the file for whoever is to help.
 
-mod common;
-
-use common::{Process, TestFolder, Up, block_on, fetched, free_ports, program, signal};
+use crate::common::{Process, TestFolder, Up, block_on, fetched, free_ports, program, signal};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};

@@ -1,8 +1,6 @@
 //! Whole clusters, driven from outside: S3 clients, two gateways, restarts, the demo, bad starts.
 
-mod common;
-
-use common::{TestFolder, Up, block_on, fetched, program, python_tool, signal};
+use crate::common::{TestFolder, Up, block_on, fetched, program, python_tool, signal};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs::Permissions;
 use std::io::{BufRead, BufReader};
@@ -173,7 +171,7 @@ fn unmodified_s3_clients() {
 fn who_trusts_the_certificate_is_served_over_tls() {
     let (Some(python), Some(aws)) = (python_tool("python"), python_tool("aws")) else { return };
     let place = TestFolder::new();
-    let manual = include_str!("../../docs/operations/deploying.md");
+    let manual = include_str!("../../../docs/operations/deploying.md");
     let command = manual.split("```sh\n").find_map(|text| text.strip_prefix("openssl req -x509"));
     let command = command.and_then(|text| text.split_once("\ntenfour up")).expect("the manual's command").0;
     let mut shell = Command::new("sh");

@@ -3,9 +3,7 @@
 //! `released/` has the files of release d270f17, and `released/be64bb09/` those of be64bb09. They are frozen: never adapt them to a change.
 //! Programs that use the SDKs are in `client/tests/released`.
 
-mod common;
-
-use common::{TestFolder, Up, program, python_tool};
+use crate::common::{TestFolder, Up, program, python_tool};
 use std::path::Path;
 use std::process::Command;
 

@@ -1,8 +1,6 @@
 //! Quotas of buckets and users: whatever clients do at once, a bucket holds no more than it may, and is filled up to that.
 
-mod common;
-
-use common::{TestFolder, Up, block_on, program, python_tool, soon};
+use crate::common::{TestFolder, Up, block_on, program, python_tool, soon};
 use futures::future::join_all;
 use std::path::Path;
 use std::process::Command;

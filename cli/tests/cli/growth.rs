@@ -1,9 +1,7 @@
 //! A cluster grows from 3 nodes to 15, gives one up and has one replaced, while clients write and read: every object stays what it was, and
 //! little more moves than has to. A metadata replica moves as well.
 
-mod common;
-
-use common::{Process, TestFolder, Up, block_on, free_ports, program, signal, soon};
+use crate::common::{Process, TestFolder, Up, block_on, free_ports, program, signal, soon};
 use std::fs::File;
 use std::net::SocketAddr;
 use std::process::Command;

@@ -1,9 +1,7 @@
 //! A cluster on hosts with files of their own, of which all metadata replicas are lost for good, one after the other: machines with other addresses take
 //! their places by one command each, and nobody's file is edited.
 
-mod common;
-
-use common::{Process, block_on, program, signal, soon};
+use crate::common::{Process, TestFolder, block_on, program, signal, soon};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -46,11 +44,11 @@ node = { disks = ["ETC/disk-1"], capacity = "256MiB", listen = ["127.78.0.4:9201
 gateway = true
 "#;
 
-struct Hosts(tempfile::TempDir);
+struct Hosts(TestFolder);
 
 impl Hosts {
     fn new() -> Self {
-        let place = Self(tempfile::tempdir().expect("a temporary folder"));
+        let place = Self(TestFolder::new());
         for host in ["meta-1", "meta-2", "meta-3", "store"] {
             let etc = place.etc(host);
             fs::create_dir(&etc).expect("its folder");

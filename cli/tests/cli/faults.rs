@@ -1,8 +1,6 @@
 //! What a PUT leaves behind when its gateway dies, and what happened on the disks before it was acknowledged.
 
-mod common;
-
-use common::{TestFolder, Up, block_on, program};
+use crate::common::{TestFolder, Up, block_on, program};
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};

@@ -1,10 +1,8 @@
 //! A node's folder is lost, or its disk changes what it holds: the shards are rebuilt without anybody's doing, and they are real.
 
-mod common;
-#[path = "heal/health.rs"]
 mod health;
 
-use common::{Process, TestFolder, Up, block_on, free_ports, program, signal, soon, wipe};
+use crate::common::{Process, TestFolder, Up, block_on, free_ports, program, signal, soon, wipe};
 use std::fs::Permissions;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;

@@ -1,8 +1,6 @@
 //! What operators and their load balancers meet at a cluster that runs: gateways that start, stop and fail to, and commands.
 
-mod common;
-
-use common::{Process, TestFolder, Up, block_on, free_ports, program, signal};
+use crate::common::{Process, TestFolder, Up, block_on, free_ports, program, signal};
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -374,7 +372,7 @@ fn keys_are_managed_by_commands_and_a_wrong_master_key_is_told_of() {
 
 #[test]
 fn retentions_and_lifecycle_days_end_on_time() {
-    let Some(python) = common::python_tool("python") else { return };
+    let Some(python) = crate::common::python_tool("python") else { return };
     let place = TestFolder::new();
     let up = Up::start(&place, 1, &["--nodes", "1", "--lifecycle-day", "1s"]);
     let mut script = Command::new(python);

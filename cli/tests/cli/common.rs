@@ -1,7 +1,5 @@
 //! Real clusters for tests: the binary that was just built, in a temporary folder, stopped when the test ends however it ends.
 
-#![allow(dead_code, reason = "every test binary uses a part of it")]
-
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};

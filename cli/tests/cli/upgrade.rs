@@ -3,9 +3,7 @@
 //! The upgrade from be64bb09 runs that release's own binary, which `tools/build-release` builds. For older levels, this build is held at the
 //! level: it sends and stores nothing that a newer level brought, and says so.
 
-mod common;
-
-use common::{TestFolder, Up, block_on, installed_tool, program, signal, soon};
+use crate::common::{TestFolder, Up, block_on, installed_tool, program, signal, soon};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::sync::Arc;
