@@ -36,6 +36,22 @@ const LIBRARIES: &str = "fjall=warn,lsm_tree=warn,openraft=off,sled=warn,hyper_u
 /// calls every request that is refused an error.
 const UNHEARD: &str = "s3s";
 
+/// Crates that released versions had, and the crates that hold parts of their code. A filter for the former applies to the latter too.
+const SPLIT_CRATES: &[(&str, &[&str])] = &[
+    ("tenfour_cli", &["tenfour_daemon"]),
+    ("tenfour_metadata", &["tenfour_metadata_client"]),
+    (
+        "tenfour_gateway",
+        &[
+            "tenfour_ops",
+            "tenfour_s3",
+            "tenfour_api_rdma",
+            "tenfour_admin",
+            "tenfour_kms",
+            "tenfour_outbound",
+        ],
+    ),
+];
 /// Set by systemd: the device and inode of the stream that leads to the journal.
 const JOURNAL: &str = "JOURNAL_STREAM";
 
@@ -249,7 +265,7 @@ fn as_json(level: Level, target: &str, mut fields: Map<String, Value>, spans: Ve
 
 /// Reads levels, each for everything or for a target, on top of those of the libraries.
 fn filter(option: &str, wanted: &str) -> Result<Targets> {
-    let mut filter = Targets::new();
+    let (mut filter, mut inherited) = (Targets::new(), Targets::new());
     for part in LIBRARIES.split(',').chain(wanted.split(',')).map(str::trim).filter(|part| !part.is_empty()) {
         let (target, level) =
             part.split_once('=').map_or((None, part), |(target, level)| (Some(target), level));
@@ -261,11 +277,24 @@ fn filter(option: &str, wanted: &str) -> Result<Targets> {
         };
         filter = match target {
             Some(target) if target.split("::").next() == Some(UNHEARD) => filter,
-            Some(target) => filter.with_target(target, level),
+            Some(target) => {
+                inherited.extend(split_targets(target).map(|target| (target, level)));
+                filter.with_target(target, level)
+            }
             None => filter.with_default(level),
         };
     }
+    // A level given for a target by its own name replaces an inherited one.
+    inherited.extend(filter.iter());
+    let filter = inherited.with_default(filter.default_level().unwrap_or(LevelFilter::OFF));
     Ok(filter.with_target(UNHEARD, LevelFilter::OFF))
+}
+
+/// The same module path in each crate that was split from the crate of `target`.
+fn split_targets(target: &str) -> impl Iterator<Item = String> {
+    let (name, path) = target.split_at(target.find("::").unwrap_or(target.len()));
+    let parts = SPLIT_CRATES.iter().filter(move |(whole, _)| *whole == name).flat_map(|(_, parts)| *parts);
+    parts.map(move |part| format!("{part}{path}"))
 }
 
 #[cfg(test)]
@@ -285,6 +314,17 @@ mod tests {
         );
         assert!(filter.would_enable("tenfour_gateway::access", &Level::DEBUG));
         assert!(!filter.would_enable("sled::tree", &Level::INFO));
+    }
+
+    #[test]
+    fn filters_apply_to_split_crates_unless_overridden() {
+        let wanted = "info,tenfour_kms=warn,tenfour_gateway=debug,tenfour_cli::process=debug";
+        let filter = filter(VARIABLE, wanted).unwrap();
+        assert!(filter.would_enable("tenfour_s3::server", &Level::DEBUG));
+        assert!(!filter.would_enable("tenfour_kms", &Level::INFO));
+        assert!(filter.would_enable("tenfour_daemon::process::node", &Level::DEBUG));
+        assert!(!filter.would_enable("tenfour_daemon::local", &Level::DEBUG));
+        assert!(filter.would_enable("tenfour_daemon::local", &Level::INFO));
     }
 
     #[test]
