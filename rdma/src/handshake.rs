@@ -10,20 +10,25 @@
 //! and both hellos. A replay meets a fresh nonce, a reflection the wrong label. Hellos are authenticated, not secret: whoever
 //! can reach the port sees the acceptor's.
 //!
-//! Each nonce is the public half of an ephemeral X25519 key, from which both ends can make keys for what follows ([`Session::encrypt`]);
-//! whether they do is for them to say in what they sign. The handshake sets no deadline: that is the caller's, 5 s is what the fabric uses.
+//! Two ends can then encrypt what follows ([`Session::encrypt`]): with TLS 1.3 if both nonces carry the flag for it, and otherwise with the
+//! legacy key exchange, whose X25519 public keys are the nonces. Whether they encrypt is for them to say in what they sign. The handshake sets no deadline: that is the caller's, 5 s is what the fabric uses.
 
 pub(crate) mod key;
 pub(crate) mod unauthenticated_peers;
 
-use crate::wire::agreement::{Agreed, Channel, Ephemeral, PUBLIC_BYTES};
-use crate::wire::record::{Opener, Sealer};
+use crate::wire::legacy::{Ephemeral, PUBLIC_BYTES};
+use crate::wire::payload::Payloads;
+use crate::wire::stream::{Channel, KeyExchange, Opener, Sealer};
+use crate::wire::tls::Tls;
 use crate::wire::{Offer, Protection};
 use aws_lc_rs::error::Unspecified;
 use key::ClusterKey;
 use std::io;
+use std::time::Duration;
+use tenfour_types::Scaled;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::timeout;
 
 /// Longest hello, bytes.
 pub const HELLO_BYTES_MAX: usize = 256;
@@ -31,6 +36,11 @@ pub const HELLO_BYTES_MAX: usize = 256;
 const MAGIC: [u8; 8] = *b"10-4 v1\n";
 const NONCE_BYTES: usize = PUBLIC_BYTES;
 const OPENING_BYTES: usize = MAGIC.len() + NONCE_BYTES + 2;
+/// A flag in the last byte of a nonce. Release be64bb09 sends an X25519 public key there, in which
+/// this bit is always clear, and ignores it on receipt (RFC 7748, section 5). Release d270f17 sends
+/// random bytes, but never encrypts.
+const SPEAKS_TLS: u8 = 0x80;
+const TLS_TIMEOUT: Duration = Duration::from_secs(5);
 const CONTEXT: &str = "tenfour handshake v1";
 
 /// Why a peer was not believed.
@@ -88,32 +98,59 @@ impl Session {
         &self.peer_hello
     }
 
-    /// For two ends that have agreed to encrypt all that follows: what this one seals its words with, and opens the other's.
-    pub fn encrypt(self) -> Result<(Sealer, Opener), HandshakeError> {
-        let Channel { sealer, opener, .. } = self.channel()?;
+    /// Exchanges keys over `stream`, for two ends that have agreed to encrypt everything that follows.
+    /// Both ends must call this at the same point of the stream.
+    pub async fn encrypt<S>(self, stream: &mut S) -> Result<(Sealer, Opener), HandshakeError>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let Channel { sealer, opener, .. } = self.channel(stream).await?;
         Ok((sealer, opener))
     }
 
-    pub(crate) fn channel(self) -> Result<Channel, HandshakeError> {
+    pub(crate) async fn channel<S>(self, stream: &mut S) -> Result<Channel, HandshakeError>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
         let is_initiator = self.is_initiator;
-        self.agreed()?.channel(is_initiator).map_err(|_| HandshakeError::Protocol)
+        self.exchange_keys(stream).await?.into_channel(is_initiator).map_err(|_| HandshakeError::Protocol)
     }
 
     /// How a connection is protected whose peer reaches into memory.
-    pub(crate) fn protection(self, offer: Offer, encrypts: bool) -> Result<Protection, HandshakeError> {
+    pub(crate) async fn protection<S>(
+        self,
+        stream: &mut S,
+        offer: Offer,
+        encrypts: bool,
+    ) -> Result<Protection, HandshakeError>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
         let is_wanted = offer >= Offer::Wanted;
         if !encrypts {
             return Ok(Protection { is_wanted, ..Protection::default() });
         }
         let is_initiator = self.is_initiator;
-        let payloads = self.agreed()?.payloads(is_initiator).map_err(|_| HandshakeError::Protocol)?;
-        Ok(Protection { binding: Some(payloads.1), is_wanted, payloads: Some(payloads.0) })
+        let exchange = self.exchange_keys(stream).await?;
+        let payloads =
+            Payloads::derive(exchange.secret(), is_initiator).map_err(|_| HandshakeError::Protocol)?;
+        let binding = exchange.secret().bytes("binding").map_err(|_| HandshakeError::Protocol)?;
+        Ok(Protection { binding: Some(binding), is_wanted, payloads: Some(payloads) })
     }
 
-    /// Fails for nobody's nonce but that of a peer that wants no secret.
-    fn agreed(self) -> Result<Agreed, HandshakeError> {
-        let agreed = self.ephemeral.agree(&self.peer_nonce, self.key.expose());
-        agreed.map_err(|_| HandshakeError::Protocol)
+    /// There is no fallback: the authenticated openings alone select the protocol.
+    async fn exchange_keys<S>(self, stream: &mut S) -> Result<KeyExchange, HandshakeError>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        if self.peer_nonce[NONCE_BYTES - 1] & SPEAKS_TLS == 0 {
+            let secret = self.ephemeral.agree(&self.peer_nonce, self.key.expose());
+            return Ok(KeyExchange::Legacy(Box::new(secret.map_err(|_| HandshakeError::Protocol)?)));
+        }
+        // Boxed, since the state of rustls would add kilobytes to the future of every caller.
+        let established = Box::pin(Tls::establish(stream, self.key.expose(), self.is_initiator));
+        let tls = timeout(TLS_TIMEOUT.scaled(), established).await.map_err(io::Error::from)??;
+        Ok(KeyExchange::Tls(Box::new(tls.ok_or(HandshakeError::WrongKey)?)))
     }
 }
 
@@ -189,6 +226,7 @@ fn opening(hello: &[u8]) -> Result<(Vec<u8>, Ephemeral), HandshakeError> {
     let no_numbers = |_: Unspecified| io::Error::other("the operating system gives no random numbers");
     let ephemeral = Ephemeral::generate().map_err(no_numbers)?;
     bytes.extend_from_slice(&ephemeral.public);
+    bytes[MAGIC.len() + NONCE_BYTES - 1] |= SPEAKS_TLS;
     bytes.extend_from_slice(&(hello.len() as u16).to_le_bytes());
     bytes.extend_from_slice(hello);
     Ok((bytes, ephemeral))
@@ -244,7 +282,7 @@ impl Proofs {
 mod tests {
     use super::*;
     use crate::document::is_documented;
-    use tokio::io::duplex;
+    use tokio::io::{DuplexStream, duplex};
 
     /// As at the door for clients from outside.
     #[test]
@@ -280,16 +318,99 @@ mod tests {
         assert_eq!(acceptor.peer_hello, b"from the left");
         assert_eq!(initiator.key.expose(), acceptor.key.expose());
         assert_ne!(initiator.key.expose(), key.expose());
-        let (initiator, acceptor) = (initiator.channel().unwrap(), acceptor.channel().unwrap());
+        let (initiator, acceptor) =
+            tokio::try_join!(initiator.channel(&mut left), acceptor.channel(&mut right)).unwrap();
         assert_eq!(initiator.binding, acceptor.binding);
         let (mut sealer, mut opener, mut record) = (initiator.sealer, acceptor.opener, Vec::new());
         sealer.seal([&b"only for the right"[..]], usize::MAX, &mut record);
+        assert!(record.starts_with(&[23, 3, 3]), "a TLS application data record");
         let mut heard = [0; 18];
         let received = opener.read(&mut heard, |into| {
             into[..record.len()].copy_from_slice(&record);
             Ok(record.len())
         });
         assert_eq!((received.unwrap(), &heard), (18, b"only for the right"));
+    }
+
+    /// The handshake of release be64bb09, which neither sets nor reads the TLS flag.
+    async fn legacy_peer(stream: &mut DuplexStream, key: &ClusterKey, is_initiator: bool) -> Channel {
+        let ephemeral = Ephemeral::generate().unwrap();
+        let ours = [&MAGIC[..], &ephemeral.public, &[0, 0]].concat();
+        stream.write_all(&ours).await.unwrap();
+        let theirs = read_opening(stream).await.unwrap().0;
+        let (proofs, role) = match is_initiator {
+            true => (Proofs::new(key, &ours, &theirs), "initiator"),
+            false => (Proofs::new(key, &theirs, &ours), "acceptor"),
+        };
+        stream.write_all(proofs.of(role).as_bytes()).await.unwrap();
+        stream.read_exact(&mut [0; 32]).await.unwrap();
+        let secret = ephemeral.agree(&nonce_of(&theirs).unwrap(), proofs.session_key().expose()).unwrap();
+        KeyExchange::Legacy(Box::new(secret)).into_channel(is_initiator).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_peer_without_tls_gets_legacy_records_in_either_role() {
+        let key = ClusterKey::generate();
+        for is_initiator in [true, false] {
+            let (mut left, mut right) = duplex(4096);
+            let current = async {
+                let session = match is_initiator {
+                    true => initiate_session(&mut left, &key, b"").await,
+                    false => accept_session(&mut left, &key, b"").await,
+                };
+                session.unwrap().channel(&mut left).await.unwrap()
+            };
+            let (new, old) = tokio::join!(current, legacy_peer(&mut right, &key, !is_initiator));
+            assert_eq!(new.binding, old.binding);
+            for (mut sealer, mut opener) in [(new.sealer, old.opener), (old.sealer, new.opener)] {
+                let (mut record, mut plaintext) = (Vec::new(), [0; 4]);
+                sealer.seal([&b"10-4"[..]], usize::MAX, &mut record);
+                assert!(record.starts_with(&4u32.to_le_bytes()));
+                opener.read(&mut plaintext, |into| io::Read::read(&mut &record[..], into)).unwrap();
+                assert_eq!(&plaintext, b"10-4");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn clearing_the_tls_flag_in_transit_fails_the_handshake() {
+        let key = ClusterKey::generate();
+        for mask in [[SPEAKS_TLS, 0], [0, SPEAKS_TLS], [SPEAKS_TLS; 2]] {
+            let ((mut left, mut relay_left), (mut relay_right, mut right)) = (duplex(4096), duplex(4096));
+            let relay = async move {
+                let (mut request, mut response) = ([0; OPENING_BYTES], [0; OPENING_BYTES + 32]);
+                relay_left.read_exact(&mut request).await.unwrap();
+                request[OPENING_BYTES - 3] &= !mask[0];
+                relay_right.write_all(&request).await.unwrap();
+                relay_right.read_exact(&mut response).await.unwrap();
+                response[OPENING_BYTES - 3] &= !mask[1];
+                relay_left.write_all(&response).await.unwrap();
+            };
+            let ends = tokio::join!(initiate(&mut left, &key, b""), accept(&mut right, &key, b""), relay);
+            assert!(matches!(ends, (Err(HandshakeError::WrongKey), Err(_), ())), "{mask:?}");
+        }
+    }
+
+    /// The key of the client listener is public, so a relay can complete both handshakes. The login
+    /// then fails, because it covers the binding.
+    #[tokio::test]
+    async fn a_relay_that_knows_the_key_leaves_the_ends_with_different_bindings() {
+        let key = &ClusterKey::from_bytes(tenfour_types::native::OPEN_DOOR_KEY_IS_PUBLIC);
+        let ((left, relay_left), (relay_right, right)) = (duplex(4096), duplex(4096));
+        let binding = |mut stream: DuplexStream, is_initiator| async move {
+            let session = match is_initiator {
+                true => initiate_session(&mut stream, key, b"").await,
+                false => accept_session(&mut stream, key, b"").await,
+            };
+            session.unwrap().channel(&mut stream).await.unwrap().binding
+        };
+        let (client, _, _, gateway) = tokio::join!(
+            binding(left, true),
+            binding(relay_left, false),
+            binding(relay_right, true),
+            binding(right, false)
+        );
+        assert_ne!(client, gateway);
     }
 
     #[tokio::test]

@@ -77,5 +77,5 @@ pub use tcp::prepare as prepare_stream;
 pub use tenfour_types::Remote;
 #[cfg(feature = "verbs")]
 pub use verbs::foreign::{Exposed, ForeignCompletion, ForeignDomain, ForeignPair};
-pub use wire::record::{Opener, Sealer};
+pub use wire::stream::{Opener, Sealer};
 pub use wire::{Offer, PlainTextRefused};

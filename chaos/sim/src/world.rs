@@ -109,6 +109,9 @@ pub fn live(arguments: &Arguments) -> Result<bool> {
     };
     kernel::host::limit(PROCESSOR_TIME_MAX.0 + wishes.load * PROCESSOR_TIME_MAX.1);
     tenfour_daemon::log::begin("info")?;
+    // AWS-LC seeds itself from CPU jitter on first use, under a process-wide lock that a killed machine
+    // would never release. Its output differs between runs, but only in key shares of a fixed length.
+    aws_lc_rs::rand::fill(&mut [0]).context("failed to seed AWS-LC")?;
     kernel::begin(seed).map_err(anyhow::Error::msg)?;
     let played = play(seed, &wishes);
     let (now, steps, digest) = kernel::leave();

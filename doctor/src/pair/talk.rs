@@ -78,7 +78,7 @@ impl Talk {
         if session.peer_hello() != HELLO {
             bail!("another process of the cluster answers there, not `tenfour doctor --serve`");
         }
-        let (sealer, opener) = session.encrypt()?;
+        let (sealer, opener) = session.encrypt(&mut stream).await?;
         Ok(Self { stream, sealer, opener, heard: Vec::new() })
     }
 

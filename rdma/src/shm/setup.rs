@@ -63,7 +63,7 @@ pub(crate) async fn connect(
     let request = request.encode(&session.key, Role::Initiator).ok_or(ConnectError::PrivateDataTooLong)?;
     send_exports(&socket, &request, &[own.file(), local.pool.mapping().file(), bell.file()]).await?;
     let (answer, exports) = receive(&socket, &session.key, Role::Acceptor).await?;
-    let protection = session.protection(offer, answer.encrypts(offer)?)?;
+    let protection = session.protection(&mut socket, offer, answer.encrypts(offer)?).await?;
     let peer = map_exports(&answer, exports)?;
     let pair = local.queue_pair(answer.private_data, protection);
     Ok(ShmLink::start(pair, own, bell, peer, socket))
@@ -71,7 +71,7 @@ pub(crate) async fn connect(
 
 pub(crate) async fn accept(
     local: &LocalEnd,
-    socket: UnixStream,
+    mut socket: UnixStream,
     exports: Exports,
     session: Session,
     request: Setup,
@@ -97,7 +97,8 @@ pub(crate) async fn accept(
     let answer = local.accept(Provider::Shm, encrypts, private_data);
     let answer = answer.encode(&session.key, Role::Acceptor).ok_or(ConnectError::PrivateDataTooLong)?;
     send_exports(&socket, &answer, &[own.file(), local.pool.mapping().file(), bell.file()]).await?;
-    let pair = local.queue_pair(request.private_data, session.protection(offer, encrypts)?);
+    let protection = session.protection(&mut socket, offer, encrypts).await?;
+    let pair = local.queue_pair(request.private_data, protection);
     Ok(ShmLink::start(pair, own, bell, peer, socket))
 }
 

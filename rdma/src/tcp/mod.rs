@@ -7,7 +7,7 @@
 //! What it cannot do: stop a write in the middle of a `read(2)`, so that `seal` waits for one system call; and notice a
 //! silent peer faster than the operation timeout and the kernel's keep-alive do.
 //!
-//! Where both ends agreed to encrypt, the same bytes travel in records ([`crate::wire::record`]): each is copied once more at either end, and
+//! Where both ends agreed to encrypt, the same bytes travel in records ([`crate::wire::stream`]): they are copied at either end, and
 //! nothing is taken out of a record that was not authenticated.
 //!
 //! Invariant: the stream is always at a frame boundary or ends: a refused frame is the last one that is read as one.
@@ -22,7 +22,7 @@ pub(crate) use setup::{PendingConnection, connect, greet};
 
 use crate::engine::send_queue::{Done, Operation};
 use crate::engine::{Ended, QueuePair};
-use crate::wire::agreement::Channel;
+use crate::wire::stream::Channel;
 use crate::{ConnectionError, OperationError};
 use frame::Frame;
 use rustix::net::sockopt;

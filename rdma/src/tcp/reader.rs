@@ -9,7 +9,7 @@ use crate::config::MESSAGE_BYTES_MAX;
 use crate::engine::grants::IncomingWrite;
 use crate::engine::receive_queue::Received;
 use crate::engine::send_queue::Operation;
-use crate::wire::record::Opener;
+use crate::wire::stream::Opener;
 use crate::{ConnectionError, OperationError};
 use bytes::Bytes;
 use std::io;

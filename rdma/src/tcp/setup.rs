@@ -5,7 +5,7 @@ use crate::config::PRIVATE_DATA_BYTES_MAX;
 use crate::handshake::{Session, accept_session};
 use crate::local::LocalEnd;
 use crate::setup::{Kind, Role, SETUP_BYTES, Setup};
-use crate::wire::agreement::Channel;
+use crate::wire::stream::Channel;
 use crate::wire::{Offer, Protection};
 use crate::{ClusterKey, ConnectError, Provider};
 use std::net::SocketAddr;
@@ -27,7 +27,7 @@ pub(crate) async fn connect(
     stream.write_all(&request).await?;
     let answer = read_setup(&mut stream, &session.key, Role::Acceptor).await?;
     let encrypts = answer.encrypts(offer)?;
-    let channel = encrypts.then(|| session.channel()).transpose()?;
+    let channel = if encrypts { Some(session.channel(&mut stream).await?) } else { None };
     Ok(start(local, stream, answer.private_data, offer, channel))
 }
 
@@ -68,7 +68,7 @@ impl PendingConnection {
         debug_assert!(private_data.len() <= PRIVATE_DATA_BYTES_MAX);
         let accept = local.accept(Provider::Tcp, self.encrypts, private_data);
         write_setup(&mut self.stream, &accept, &session.key).await?;
-        let channel = self.encrypts.then(|| session.channel()).transpose()?;
+        let channel = if self.encrypts { Some(session.channel(&mut self.stream).await?) } else { None };
         Ok(start(local, self.stream, request.private_data, self.offer, channel))
     }
 

@@ -6,7 +6,7 @@
 use super::TcpLink;
 use super::frame::{Frame, HEAD_BYTES};
 use crate::memory::Frozen;
-use crate::wire::record::Sealer;
+use crate::wire::stream::Sealer;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::VecDeque;

@@ -94,7 +94,7 @@ pub(crate) async fn connect(
     let request = request.encode(&session.key, Role::Initiator).ok_or(ConnectError::PrivateDataTooLong)?;
     pending.stream.write_all(&request).await?;
     let answer = read_setup(&mut pending, &session.key, Role::Acceptor).await?;
-    let protection = session.protection(offer, answer.encrypts(offer)?)?;
+    let protection = session.protection(&mut pending.stream, offer, answer.encrypts(offer)?).await?;
     pending.finish(answer.private_data, protection)
 }
 
@@ -212,7 +212,8 @@ pub(crate) async fn accept(
     };
     let answer = local.accept(Provider::Verbs, encrypts, private_data);
     write_setup(&mut pending, &answer, &session.key).await?;
-    pending.finish(request.private_data, session.protection(offer, encrypts)?)
+    let protection = session.protection(&mut pending.stream, offer, encrypts).await?;
+    pending.finish(request.private_data, protection)
 }
 
 /// Sends the acceptor's answer.

@@ -1,13 +1,15 @@
 //! What is encrypted on its way, and how two ends agree on that.
 //!
-//! The nonces of a handshake are ephemeral X25519 keys, so that every two ends could encrypt, and whoever knows nothing of it sees random
-//! bytes as ever. Each says under its proof of the cluster key what it can and wants ([`Offer`]), and both come to the same decision: who is
+//! Each end says under its proof of the cluster key what it can and wants ([`Offer`]), and both come to the same decision: who is
 //! between them can make two ends that want to encrypt neither speak plain text nor read what they say, unless he has the cluster key.
-//! From then on the stream consists of records ([`record`]) under keys that only these two ends have, and only this once ([`agreement`]).
+//! The keys then come from [`tls`], or from [`legacy`] if the peer does not speak TLS. They encrypt a
+//! TCP [`stream`], or the [`payload`] of one-sided writes.
 
-pub(crate) mod agreement;
+pub(crate) mod keys;
+pub(crate) mod legacy;
 pub(crate) mod payload;
-pub(crate) mod record;
+pub(crate) mod stream;
+pub(crate) mod tls;
 
 use payload::Payloads;
 use std::io;

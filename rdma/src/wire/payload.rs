@@ -11,8 +11,9 @@
 //! That is sealed as a whole, its tag (16) behind it. Messages and WRITEs are numbered apart, each with the keys of a [`RecordKeys`].
 //! So a WRITE has to be of memory that nobody else holds, no byte is written twice, and nothing is granted for reading.
 
-use super::record::RecordKeys;
+use super::keys::{Agreed, RecordKeys};
 use aws_lc_rs::aead::{Aad, LessSafeKey, Nonce};
+use aws_lc_rs::error::Unspecified;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -103,6 +104,14 @@ pub(crate) struct Payloads {
 pub(crate) struct Sealing<'a>(parking_lot::MutexGuard<'a, Direction>);
 
 impl Payloads {
+    /// For a connection whose peer reaches into memory.
+    pub(crate) fn derive(secret: &Agreed, is_initiator: bool) -> Result<Self, Unspecified> {
+        let initiators = (secret.keys("initiator to acceptor")?, secret.keys("written by the initiator")?);
+        let acceptors = (secret.keys("acceptor to initiator")?, secret.keys("written by the acceptor")?);
+        let (ours, theirs) = if is_initiator { (initiators, acceptors) } else { (acceptors, initiators) };
+        Ok(Self::new(ours, theirs))
+    }
+
     /// Of the keys for messages and for WRITEs, of what this end sends and of what it receives.
     pub(crate) fn new(ours: (RecordKeys, RecordKeys), theirs: (RecordKeys, RecordKeys)) -> Self {
         let direction = |(messages, written)| Mutex::new(Direction { messages, written, is_broken: false });

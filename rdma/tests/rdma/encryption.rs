@@ -143,17 +143,18 @@ async fn attacker(to: SocketAddr, attack: Attack) -> SocketAddr {
             far_out.write_all(&begin[piece]).await.unwrap();
         }
         let mut held = Vec::new();
-        for number in 0.. {
-            let mut record = vec![0; 4];
+        // The first four records are ClientHello, ChangeCipherSpec, Finished and the confirmation.
+        for number in -4.. {
+            let mut record = vec![0; 5];
             if near_in.read_exact(&mut record).await.is_err() {
                 return;
             }
-            let bytes = u32::from_le_bytes(record[..4].try_into().unwrap()) as usize;
-            record.resize(4 + bytes + 16, 0);
-            near_in.read_exact(&mut record[4..]).await.unwrap();
+            let bytes = usize::from(u16::from_be_bytes([record[3], record[4]]));
+            record.resize(5 + bytes, 0);
+            near_in.read_exact(&mut record[5..]).await.unwrap();
             let said = match (number, attack) {
                 (2, Attack::Change) => {
-                    record[4 + bytes / 2] ^= 1;
+                    record[5 + bytes / 2] ^= 1;
                     record
                 }
                 (2, Attack::Repeat) => record.repeat(2),

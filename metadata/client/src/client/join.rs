@@ -58,8 +58,8 @@ async fn ask(at: &HostPort, token: &JoinToken, request: &[u8]) -> Result<Welcome
         HandshakeError::WrongKey => JoinError::Unknown(at.clone()),
         other => broken(other.to_string()),
     })?;
-    let (outbox, mut frames) =
-        Keys::always(session).map_err(|error| broken(error.to_string()))?.split(stream);
+    let keys = Keys::always(session, &mut stream).await.map_err(|error| broken(error.to_string()))?;
+    let (outbox, mut frames) = keys.split(stream);
     let fill = |out: &mut Vec<u8>| {
         out.extend_from_slice(request);
         Ok(())

@@ -251,13 +251,12 @@ impl FrameReader {
             return half.read_buf(buffer).await;
         };
         loop {
-            match opener.fill(|records| half.try_read(records)) {
-                Ok(plain) => {
-                    let bytes = plain.len();
-                    buffer.extend_from_slice(plain);
-                    opener.consume(bytes);
-                    return Ok(bytes);
-                }
+            let append = |plain: &[u8]| {
+                buffer.extend_from_slice(plain);
+                plain.len()
+            };
+            match opener.read_with(|records| half.try_read(records), append) {
+                Ok(bytes) => return Ok(bytes),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => half.readable().await?,
                 Err(error) => return Err(error),
             }

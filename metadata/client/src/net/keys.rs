@@ -19,17 +19,30 @@ pub enum KeysError {
     Handshake(#[from] HandshakeError),
 }
 
+impl KeysError {
+    /// Whether another attempt can succeed.
+    pub fn is_retryable(&self) -> bool {
+        matches!(self, Self::Handshake(error) if error.is_retryable())
+    }
+}
+
 impl Keys {
     /// As both ends said, or why this one does not speak with such a peer.
-    pub fn agreed(session: Session, ours: &Hello, theirs: &Hello) -> Result<Self, KeysError> {
-        let encrypts = ours.encryption.agrees(theirs.encryption)?;
-        let keys = encrypts.then(|| session.encrypt()).transpose();
-        Ok(Self(keys?))
+    pub async fn agreed(
+        session: Session,
+        stream: &mut TcpStream,
+        ours: &Hello,
+        theirs: &Hello,
+    ) -> Result<Self, KeysError> {
+        match ours.encryption.agrees(theirs.encryption)? {
+            true => Self::always(session, stream).await,
+            false => Ok(Self(None)),
+        }
     }
 
     /// Of a connection that is encrypted whatever the process does otherwise.
-    pub fn always(session: Session) -> Result<Self, KeysError> {
-        Ok(Self(Some(session.encrypt()?)))
+    pub async fn always(session: Session, stream: &mut TcpStream) -> Result<Self, KeysError> {
+        Ok(Self(Some(session.encrypt(stream).await?)))
     }
 
     /// Both directions of the connection.
@@ -65,12 +78,14 @@ mod tests {
             handshake::initiate_session(&mut near, &key, &said[0]),
             handshake::accept_session(&mut far, &key, &said[1]),
         );
-        let agreed = |session: Session, ours: &Hello| {
+        let agreed = async |session: Session, stream: &mut TcpStream, ours: &Hello| {
             let theirs = ours.check(session.peer_hello()).unwrap();
-            Keys::agreed(session, ours, &theirs)
+            Keys::agreed(session, stream, ours, &theirs).await
         };
-        let (near_keys, far_keys) =
-            (agreed(initiated.unwrap(), &hellos[0]), agreed(accepted.unwrap(), &hellos[1]));
+        let (near_keys, far_keys) = tokio::join!(
+            agreed(initiated.unwrap(), &mut near, &hellos[0]),
+            agreed(accepted.unwrap(), &mut far, &hellos[1]),
+        );
         let is_encrypted = near_keys.as_ref().is_ok_and(|keys| keys.0.is_some());
         (near_keys.map(|keys| keys.split(near)), far_keys.map(|keys| keys.split(far)), is_encrypted)
     }

@@ -190,7 +190,11 @@ impl Link {
             false => wrong_peer(error.to_string()),
         })?;
         let theirs = ours.check(session.peer_hello()).map_err(|error| wrong_peer(error.to_string()))?;
-        let keys = Keys::agreed(session, &ours, &theirs).map_err(|error| wrong_peer(error.to_string()))?;
+        let keys = Keys::agreed(session, &mut stream, &ours, &theirs).await;
+        let keys = keys.map_err(|error| match error.is_retryable() {
+            true => LinkError::Unreachable(self.address.clone(), error.to_string()),
+            false => wrong_peer(error.to_string()),
+        })?;
         let Role::Replica { id, incarnation } = theirs.role else {
             return Err(wrong_peer("it is no replica of the metadata service".to_owned()));
         };

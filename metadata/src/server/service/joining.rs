@@ -37,11 +37,11 @@ pub type HandOutError = Box<dyn std::error::Error + Send + Sync>;
 /// Serves the one request of such a connection.
 pub(super) async fn serve(
     core: &Core,
-    stream: TcpStream,
+    mut stream: TcpStream,
     session: Session,
     token: u64,
 ) -> Result<(), ConnectionError> {
-    let (outbox, mut frames) = Keys::always(session)?.split(stream);
+    let (outbox, mut frames) = Keys::always(session, &mut stream).await?.split(stream);
     let served = async {
         let asked = frames.next().await?;
         let asked = asked.filter(|frame| frame.kind == Kind::Join).ok_or(ConnectionError::NotAJoinRequest)?;

@@ -105,7 +105,7 @@ async fn serve(
         return joining::serve(core, stream, session, token).await;
     }
     let theirs = ours.check(session.peer_hello())?;
-    let keys = Keys::agreed(session, &ours, &theirs)?;
+    let keys = Keys::agreed(session, &mut stream, &ours, &theirs).await?;
     let role = role_of(core, &theirs);
     let (outbox, frames) = keys.split(stream);
     let outbox = Arc::new(outbox);

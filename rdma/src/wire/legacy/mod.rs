@@ -1,3 +1,6 @@
+//! **Legacy: only for peers of release be64bb09**, which encrypt but do not speak TLS. Remove this
+//! module when that release is no longer supported.
+//!
 //! Keys that two ends have in common, and that cannot be computed from anything that is kept: forward secrecy.
 //!
 //! ```text
@@ -10,11 +13,13 @@
 //!
 //! The session key covers the cluster key and both nonces: who has no cluster key cannot be one of the ends.
 
-use super::payload::Payloads;
-use super::record::{Opener, RecordKeys, Sealer};
+pub(crate) mod record;
+
+use super::keys::Agreed;
 use aws_lc_rs::agreement::{PrivateKey, UnparsedPublicKey, X25519, agree};
 use aws_lc_rs::error::Unspecified;
-use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk, Salt};
+use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
+use record::{Opener, Sealer};
 use zeroize::Zeroizing;
 
 /// Of a public key.
@@ -49,50 +54,12 @@ impl Ephemeral {
     }
 }
 
-/// A secret of two ends.
-pub(crate) struct Agreed(Prk);
-
-/// What one end encrypts with, and what the connection is called.
-pub(crate) struct Channel {
-    pub(crate) sealer: Sealer,
-    pub(crate) opener: Opener,
-    pub(crate) binding: [u8; 32],
-}
-
-impl Agreed {
-    pub(crate) fn channel(&self, is_initiator: bool) -> Result<Channel, Unspecified> {
-        let initiators = self.keys("initiator to acceptor")?;
-        let acceptors = self.keys("acceptor to initiator")?;
-        let (ours, theirs) = if is_initiator { (initiators, acceptors) } else { (acceptors, initiators) };
-        let binding = self.bytes("binding")?;
-        Ok(Channel { sealer: Sealer::new(ours), opener: Opener::new(theirs), binding })
-    }
-
-    /// For a connection whose peer reaches into memory.
-    pub(crate) fn payloads(&self, is_initiator: bool) -> Result<(Payloads, [u8; 32]), Unspecified> {
-        let initiators = (self.keys("initiator to acceptor")?, self.keys("written by the initiator")?);
-        let acceptors = (self.keys("acceptor to initiator")?, self.keys("written by the acceptor")?);
-        let (ours, theirs) = if is_initiator { (initiators, acceptors) } else { (acceptors, initiators) };
-        Ok((Payloads::new(ours, theirs), self.bytes("binding")?))
-    }
-
-    fn keys(&self, label: &str) -> Result<RecordKeys, Unspecified> {
-        Ok(RecordKeys::new(Prk::from(self.0.expand(&[label.as_bytes()], HKDF_SHA256)?)))
-    }
-
-    fn bytes(&self, label: &str) -> Result<[u8; 32], Unspecified> {
-        let mut bytes = [0; 32];
-        self.0.expand(&[label.as_bytes()], Bytes32)?.fill(&mut bytes)?;
-        Ok(bytes)
-    }
-}
-
-struct Bytes32;
-
-impl KeyType for Bytes32 {
-    fn len(&self) -> usize {
-        32
-    }
+/// The two directions of a stream.
+pub(crate) fn records(secret: &Agreed, is_initiator: bool) -> Result<(Sealer, Opener), Unspecified> {
+    let initiators = secret.keys("initiator to acceptor")?;
+    let acceptors = secret.keys("acceptor to initiator")?;
+    let (ours, theirs) = if is_initiator { (initiators, acceptors) } else { (acceptors, initiators) };
+    Ok((Sealer::new(ours), Opener::new(theirs)))
 }
 
 #[cfg(test)]
@@ -109,7 +76,7 @@ mod tests {
     fn keys_and_records_are_the_documented_ones() {
         let shared = documented("X25519");
         let agreed = Agreed(Salt::new(HKDF_SHA256, &documented("session")).extract(&shared));
-        let mut sealer = agreed.channel(true).unwrap().sealer;
+        let mut sealer = records(&agreed, true).unwrap().0;
         let (mut first, mut second) = (Vec::new(), Vec::new());
         sealer.seal([&b"10-4"[..]], usize::MAX, &mut first);
         sealer.seal([&b"over"[..], b" and out"], usize::MAX, &mut second);

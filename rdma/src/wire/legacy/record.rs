@@ -1,4 +1,4 @@
-//! The records of an encrypted stream.
+//! The record layer of release be64bb09.
 //!
 //! ```text
 //! 0 length of the plain text (4), 1 to 16,384   4 AES-256-GCM of it   … tag (16)
@@ -10,11 +10,10 @@
 //! All numbers are little-endian. A record that was changed, repeated, left out or exchanged is not the next one, and ends the stream.
 //! 16 KiB are copied, encrypted and copied again within a core's first cache; and no key encrypts more than 16 GiB.
 
-use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use aws_lc_rs::hkdf::{HKDF_SHA256, Prk};
+use crate::wire::keys::RecordKeys;
+use aws_lc_rs::aead::Aad;
 use std::io;
 use std::ops::Range;
-use std::sync::Arc;
 
 /// Longest plain text of a record.
 pub(crate) const PLAIN_BYTES_MAX: usize = 16 << 10;
@@ -24,40 +23,6 @@ const TAG_BYTES: usize = 16;
 const MORE_BYTES: usize = HEAD_BYTES + TAG_BYTES;
 /// Records that are received at once.
 const RECEIVED_MAX: usize = 8;
-/// A key encrypts so many.
-const RECORDS_PER_KEY: u64 = 1 << 20;
-
-/// The key of one direction, and of which record it is next.
-pub(crate) struct RecordKeys {
-    secret: Prk,
-    key: Arc<LessSafeKey>,
-    number: u64,
-}
-
-#[allow(clippy::expect_used)] // All lengths are constants, or of what was made here.
-impl RecordKeys {
-    pub(crate) fn new(secret: Prk) -> Self {
-        Self { key: Self::key(&secret), secret, number: 0 }
-    }
-
-    fn key(secret: &Prk) -> Arc<LessSafeKey> {
-        let key = secret.expand(&[b"key"], &AES_256_GCM).expect("a key is shorter than what HKDF gives");
-        Arc::new(LessSafeKey::new(UnboundKey::from(key)))
-    }
-
-    /// Of the next record. Each number is given once, and 2^64 of them do not end.
-    pub(crate) fn next(&mut self) -> (&Arc<LessSafeKey>, Nonce) {
-        if self.number > 0 && self.number.is_multiple_of(RECORDS_PER_KEY) {
-            let next = self.secret.expand(&[b"next"], HKDF_SHA256);
-            self.secret = Prk::from(next.expect("a secret is shorter than what HKDF gives"));
-            self.key = Self::key(&self.secret);
-        }
-        let mut nonce = [0; NONCE_LEN];
-        nonce[4..].copy_from_slice(&self.number.to_le_bytes());
-        self.number += 1;
-        (&self.key, Nonce::assume_unique_for_key(nonce))
-    }
-}
 
 /// Encrypts what one end sends.
 pub struct Sealer(RecordKeys);
@@ -149,19 +114,6 @@ impl Opener {
         self.plain.start = (self.plain.start + bytes).min(self.plain.end);
     }
 
-    /// [`Opener::fill`] into memory of the caller, as much as there is place; 0 at the stream's end.
-    pub fn read(
-        &mut self,
-        into: &mut [u8],
-        receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
-    ) -> io::Result<usize> {
-        let plain = self.fill(receive)?;
-        let bytes = plain.len().min(into.len());
-        into[..bytes].copy_from_slice(&plain[..bytes]);
-        self.consume(bytes);
-        Ok(bytes)
-    }
-
     /// Decrypts the next record, if all of it is there.
     fn open(&mut self) -> io::Result<bool> {
         let received = &mut self.buffer[self.received.clone()];
@@ -187,6 +139,8 @@ fn forged() -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::keys::RECORDS_PER_KEY;
+    use aws_lc_rs::hkdf::{HKDF_SHA256, Prk};
     use proptest::prelude::*;
 
     fn ends() -> (Sealer, Opener) {

@@ -1,0 +1,64 @@
+//! Keys derived from the secret of a connection: for one-sided writes, and for the legacy records.
+
+use aws_lc_rs::aead::{AES_256_GCM, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use aws_lc_rs::error::Unspecified;
+use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk};
+use std::sync::Arc;
+
+/// A secret of two ends.
+pub(crate) struct Agreed(pub(super) Prk);
+
+impl Agreed {
+    pub(crate) fn keys(&self, label: &str) -> Result<RecordKeys, Unspecified> {
+        Ok(RecordKeys::new(Prk::from(self.0.expand(&[label.as_bytes()], HKDF_SHA256)?)))
+    }
+
+    pub(crate) fn bytes(&self, label: &str) -> Result<[u8; 32], Unspecified> {
+        let mut bytes = [0; 32];
+        self.0.expand(&[label.as_bytes()], Bytes32)?.fill(&mut bytes)?;
+        Ok(bytes)
+    }
+}
+
+struct Bytes32;
+
+impl KeyType for Bytes32 {
+    fn len(&self) -> usize {
+        32
+    }
+}
+
+/// A key encrypts so many.
+pub(super) const RECORDS_PER_KEY: u64 = 1 << 20;
+
+/// The key of one direction, and of which record it is next.
+pub(crate) struct RecordKeys {
+    secret: Prk,
+    key: Arc<LessSafeKey>,
+    pub(super) number: u64,
+}
+
+#[allow(clippy::expect_used)] // All lengths are constants, or of what was made here.
+impl RecordKeys {
+    pub(crate) fn new(secret: Prk) -> Self {
+        Self { key: Self::key(&secret), secret, number: 0 }
+    }
+
+    fn key(secret: &Prk) -> Arc<LessSafeKey> {
+        let key = secret.expand(&[b"key"], &AES_256_GCM).expect("a key is shorter than what HKDF gives");
+        Arc::new(LessSafeKey::new(UnboundKey::from(key)))
+    }
+
+    /// Of the next record. Each number is given once, and 2^64 of them do not end.
+    pub(crate) fn next(&mut self) -> (&Arc<LessSafeKey>, Nonce) {
+        if self.number > 0 && self.number.is_multiple_of(RECORDS_PER_KEY) {
+            let next = self.secret.expand(&[b"next"], HKDF_SHA256);
+            self.secret = Prk::from(next.expect("a secret is shorter than what HKDF gives"));
+            self.key = Self::key(&self.secret);
+        }
+        let mut nonce = [0; NONCE_LEN];
+        nonce[4..].copy_from_slice(&self.number.to_le_bytes());
+        self.number += 1;
+        (&self.key, Nonce::assume_unique_for_key(nonce))
+    }
+}

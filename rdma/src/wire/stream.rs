@@ -1,0 +1,107 @@
+//! The two directions of an encrypted stream. They do no I/O of their own, so that callers can batch
+//! records into large writes.
+
+use super::keys::Agreed;
+use super::legacy::{self, record};
+use super::tls::{self, Tls};
+use aws_lc_rs::error::Unspecified;
+use std::io;
+
+/// An encrypted stream, and the value that binds a login to it.
+pub(crate) struct Channel {
+    pub(crate) sealer: Sealer,
+    pub(crate) opener: Opener,
+    pub(crate) binding: [u8; 32],
+}
+
+/// The result of a key exchange.
+pub(crate) enum KeyExchange {
+    Tls(Box<Tls>),
+    Legacy(Box<Agreed>),
+}
+
+impl KeyExchange {
+    pub(crate) fn secret(&self) -> &Agreed {
+        match self {
+            Self::Tls(tls) => &tls.secret,
+            Self::Legacy(secret) => secret,
+        }
+    }
+
+    pub(crate) fn into_channel(self, is_initiator: bool) -> Result<Channel, Unspecified> {
+        let binding = self.secret().bytes("binding")?;
+        let (sealer, opener) = match self {
+            Self::Tls(tls) => {
+                let (sealer, opener) = tls.split();
+                (Protocol::Tls(sealer), Protocol::Tls(opener))
+            }
+            Self::Legacy(secret) => {
+                let (sealer, opener) = legacy::records(&secret, is_initiator)?;
+                (Protocol::Legacy(sealer), Protocol::Legacy(opener))
+            }
+        };
+        Ok(Channel { sealer: Sealer(sealer), opener: Opener(opener), binding })
+    }
+}
+
+enum Protocol<T, L> {
+    Tls(T),
+    Legacy(L),
+}
+
+/// Encrypts what one end sends.
+pub struct Sealer(Protocol<tls::Sealer, record::Sealer>);
+
+impl Sealer {
+    /// Appends records to `out` until they hold at least `limit` bytes of `parts`, or all of them.
+    /// Returns the number of plaintext bytes consumed.
+    pub fn seal<'a>(
+        &mut self,
+        parts: impl IntoIterator<Item = &'a [u8]>,
+        limit: usize,
+        out: &mut Vec<u8>,
+    ) -> usize {
+        match &mut self.0 {
+            Protocol::Tls(sealer) => sealer.seal(parts, limit, out),
+            Protocol::Legacy(sealer) => sealer.seal(parts, limit, out),
+        }
+    }
+}
+
+/// Decrypts what the other end sends.
+pub struct Opener(Protocol<tls::Opener, record::Opener>);
+
+impl Opener {
+    /// Passes the next authenticated plaintext to `take`, and returns the number of bytes that it
+    /// consumed, or 0 at the end of the stream.
+    ///
+    /// `receive` reads ciphertext from the stream, and its errors are returned. After `WouldBlock`
+    /// the call can be repeated. A modified record fails with `InvalidData`.
+    pub fn read_with(
+        &mut self,
+        receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
+        take: impl FnOnce(&[u8]) -> usize,
+    ) -> io::Result<usize> {
+        match &mut self.0 {
+            Protocol::Tls(opener) => opener.read_with(receive, take),
+            Protocol::Legacy(opener) => {
+                let bytes = take(opener.fill(receive)?);
+                opener.consume(bytes);
+                Ok(bytes)
+            }
+        }
+    }
+
+    /// Like [`Opener::read_with`], but copies the plaintext to `into`.
+    pub fn read(
+        &mut self,
+        into: &mut [u8],
+        receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
+    ) -> io::Result<usize> {
+        self.read_with(receive, |plaintext| {
+            let bytes = plaintext.len().min(into.len());
+            into[..bytes].copy_from_slice(&plaintext[..bytes]);
+            bytes
+        })
+    }
+}

@@ -1,0 +1,420 @@
+//! TLS 1.3 between two ends that have completed the cluster-key handshake.
+//!
+//! The initiator is the TLS client. The acceptor presents a throw-away raw public key (RFC 7250),
+//! which identifies nobody. Instead, each end's first application data is a MAC of an exported
+//! value under the session key of the handshake. A man in the middle has a different TLS session
+//! with each end, so he can neither forward these confirmations nor compute them.
+
+use super::keys::Agreed;
+use aws_lc_rs::hkdf::{HKDF_SHA256, Prk};
+use aws_lc_rs::signature::Ed25519KeyPair;
+use parking_lot::Mutex;
+use rustls::client::Resumption;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::aws_lc_rs::cipher_suite::TLS13_AES_256_GCM_SHA384;
+use rustls::crypto::aws_lc_rs::{default_provider, sign::any_eddsa_type};
+use rustls::crypto::{CryptoProvider, GetRandomFailed, SecureRandom, WebPkiSupportedAlgorithms};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::{AlwaysResolvesServerRawPublicKeys, NoServerSessionStorage};
+use rustls::sign::CertifiedKey;
+use rustls::version::TLS13;
+use rustls::{
+    ClientConfig, ClientConnection, Connection, DigitallySignedStruct, ServerConfig, ServerConnection,
+    SignatureScheme,
+};
+use std::io::{self, BufRead, IoSlice, Read, Write};
+use std::net::Ipv4Addr;
+use std::ops::Range;
+use std::sync::Arc;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use zeroize::Zeroizing;
+
+const EXPORTER_LABEL: &[u8] = b"EXPORTER-tenfour-v1";
+const HEADER_BYTES: usize = 5;
+/// Longest plaintext of a record.
+const PLAINTEXT_BYTES: usize = 16 << 10;
+/// Size of one read from the stream. rustls itself would read 4 KiB per system call.
+const RECEIVE_BYTES: usize = 8 * (PLAINTEXT_BYTES + 22);
+
+/// An established and confirmed session.
+pub(crate) struct Tls {
+    connection: Connection,
+    /// The exported secret, from which the channel binding and the keys for one-sided writes derive.
+    pub(crate) secret: Agreed,
+}
+
+impl Tls {
+    /// Runs the TLS handshake, and exchanges confirmations. Returns `None` if the peer's is wrong.
+    ///
+    /// Reads nothing past the peer's confirmation, so the stream can be put to other uses afterwards.
+    pub(crate) async fn establish<S>(
+        stream: &mut S,
+        session_key: &[u8; 32],
+        is_initiator: bool,
+    ) -> io::Result<Option<Self>>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let mut connection = if is_initiator { client() } else { server() }.map_err(io::Error::other)?;
+        connection.set_buffer_limit(None);
+        while connection.is_handshaking() {
+            send_pending(&mut connection, stream).await?;
+            receive_record(&mut connection, stream).await?;
+        }
+        let exported =
+            connection.export_keying_material(Zeroizing::new([0; 32]), EXPORTER_LABEL, Some(session_key));
+        let secret = Agreed(Prk::new_less_safe(HKDF_SHA256, &*exported.map_err(io::Error::other)?));
+        let confirmation = |of_initiator| {
+            let label = if of_initiator { "initiator confirms" } else { "acceptor confirms" };
+            secret.bytes(label).map(|value| blake3::keyed_hash(session_key, &value)).map_err(io::Error::other)
+        };
+        connection.writer().write_all(confirmation(is_initiator)?.as_bytes())?;
+        send_pending(&mut connection, stream).await?;
+        receive_record(&mut connection, stream).await?;
+        let mut theirs = [0; 32];
+        let is_complete = connection.reader().read_exact(&mut theirs).is_ok();
+        // `Hash` compares in constant time.
+        let is_confirmed = is_complete && confirmation(!is_initiator)? == blake3::Hash::from_bytes(theirs);
+        Ok(is_confirmed.then_some(Self { connection, secret }))
+    }
+
+    /// The two directions share the connection, and lock it for one record at a time.
+    pub(crate) fn split(self) -> (Sealer, Opener) {
+        let connection = Arc::new(Mutex::new(self.connection));
+        let buffer = vec![0; RECEIVE_BYTES].into_boxed_slice();
+        (Sealer(connection.clone()), Opener { connection, buffer, received: 0..0 })
+    }
+}
+
+async fn send_pending(connection: &mut Connection, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    let mut records = Vec::new();
+    take_pending(connection, &mut records);
+    stream.write_all(&records).await
+}
+
+fn take_pending(connection: &mut Connection, out: &mut Vec<u8>) {
+    // Writing to a vector cannot fail.
+    while connection.wants_write() && connection.write_tls(out).is_ok() {}
+}
+
+async fn receive_record(
+    connection: &mut Connection,
+    stream: &mut (impl AsyncRead + Unpin),
+) -> io::Result<()> {
+    let mut record = vec![0; HEADER_BYTES];
+    stream.read_exact(&mut record).await?;
+    record.resize(HEADER_BYTES + usize::from(u16::from_be_bytes([record[3], record[4]])), 0);
+    stream.read_exact(&mut record[HEADER_BYTES..]).await?;
+    let mut rest = &record[..];
+    while !rest.is_empty() {
+        rest = &rest[feed(connection, rest)?..];
+    }
+    Ok(())
+}
+
+/// Passes a prefix of `records` to rustls, and returns its length.
+fn feed(connection: &mut Connection, mut records: &[u8]) -> io::Result<usize> {
+    let bytes = connection.read_tls(&mut records)?;
+    connection.process_new_packets().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+    // rustls accepts nothing after a close_notify alert.
+    if bytes == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(bytes) }
+}
+
+pub(crate) struct Sealer(Arc<Mutex<Connection>>);
+
+impl Sealer {
+    /// See [`super::stream::Sealer::seal`]. Key updates that rustls has queued go out here too.
+    pub(crate) fn seal<'a>(
+        &mut self,
+        parts: impl IntoIterator<Item = &'a [u8]>,
+        limit: usize,
+        out: &mut Vec<u8>,
+    ) -> usize {
+        let (mut parts, mut part, mut taken) = (parts.into_iter(), &[][..], 0);
+        let mut slices = Vec::new();
+        while taken < limit {
+            slices.clear();
+            let mut free = PLAINTEXT_BYTES;
+            while free > 0 {
+                if part.is_empty() {
+                    let Some(next) = parts.next() else { break };
+                    part = next;
+                }
+                let (head, tail) = part.split_at(part.len().min(free));
+                slices.push(IoSlice::new(head));
+                (part, free) = (tail, free - head.len());
+            }
+            if free == PLAINTEXT_BYTES {
+                break;
+            }
+            let mut connection = self.0.lock();
+            // Fails only after a fatal error, which the opener has reported. The data is then discarded,
+            // as on a broken socket, and the alert goes out instead.
+            let _ = connection.writer().write_vectored(&slices);
+            take_pending(&mut connection, out);
+            taken += PLAINTEXT_BYTES - free;
+        }
+        taken
+    }
+}
+
+pub(crate) struct Opener {
+    connection: Arc<Mutex<Connection>>,
+    buffer: Box<[u8]>,
+    /// The part of `buffer` that rustls has not seen yet.
+    received: Range<usize>,
+}
+
+impl Opener {
+    /// See [`super::stream::Opener::read_with`].
+    pub(crate) fn read_with(
+        &mut self,
+        mut receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
+        take: impl FnOnce(&[u8]) -> usize,
+    ) -> io::Result<usize> {
+        loop {
+            let mut connection = self.connection.lock();
+            loop {
+                let mut reader = connection.reader();
+                match reader.fill_buf() {
+                    Ok(plaintext) => {
+                        let bytes = take(plaintext);
+                        reader.consume(bytes);
+                        return Ok(bytes);
+                    }
+                    Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
+                    Err(_) if self.received.is_empty() => break,
+                    Err(_) => {
+                        self.received.start += feed(&mut connection, &self.buffer[self.received.clone()])?
+                    }
+                }
+            }
+            drop(connection);
+            self.received = 0..receive(&mut self.buffer)?;
+            // No close_notify is required: the protocols above frame their messages, and detect truncation.
+            if self.received.is_empty() {
+                return Ok(0);
+            }
+        }
+    }
+}
+
+fn provider() -> Arc<CryptoProvider> {
+    let cipher_suites = vec![TLS13_AES_256_GCM_SHA384];
+    Arc::new(CryptoProvider { cipher_suites, secure_random: &KernelRandom, ..default_provider() })
+}
+
+fn client() -> Result<Connection, rustls::Error> {
+    let provider = provider();
+    let verifier = Arc::new(AnyRawKey(provider.signature_verification_algorithms));
+    let mut config = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&TLS13])?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier)
+        .with_no_client_auth();
+    config.resumption = Resumption::disabled();
+    // The name is not checked, and an address is not sent.
+    Ok(ClientConnection::new(Arc::new(config), Ipv4Addr::UNSPECIFIED.into())?.into())
+}
+
+fn server() -> Result<Connection, rustls::Error> {
+    let key = throw_away_key().ok_or_else(|| rustls::Error::General("failed to generate a key".into()))?;
+    let mut config = ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&TLS13])?
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::new(key))));
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    Ok(ServerConnection::new(Arc::new(config))?.into())
+}
+
+/// Ed25519 signatures have a fixed length, which keeps simulated runs reproducible.
+fn throw_away_key() -> Option<CertifiedKey> {
+    let mut seed = Zeroizing::new([0; 32]);
+    getrandom::fill(&mut *seed).ok()?;
+    let document = Ed25519KeyPair::from_seed_unchecked(&*seed).ok()?.to_pkcs8v1().ok()?;
+    let key = any_eddsa_type(&document.as_ref().into()).ok()?;
+    let public = CertificateDer::from(key.public_key()?.to_vec());
+    Some(CertifiedKey::new(vec![public], key))
+}
+
+/// `getrandom(2)`, which the simulation controls. rustls orders extensions by these numbers.
+#[derive(Debug)]
+struct KernelRandom;
+
+impl SecureRandom for KernelRandom {
+    fn fill(&self, bytes: &mut [u8]) -> Result<(), GetRandomFailed> {
+        getrandom::fill(bytes).map_err(|_| GetRandomFailed)
+    }
+}
+
+/// Accepts any key that signed the handshake. The confirmations authenticate the peer.
+#[derive(Debug)]
+struct AnyRawKey(WebPkiSupportedAlgorithms);
+
+impl ServerCertVerifier for AnyRawKey {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(rustls::PeerIncompatible::Tls12NotOffered.into())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        key: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        rustls::crypto::verify_tls13_signature_with_raw_key(message, &key.as_ref().into(), signature, &self.0)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        vec![SignatureScheme::ED25519]
+    }
+
+    fn requires_raw_public_keys(&self) -> bool {
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use rustls::{NamedGroup, ProtocolVersion};
+    use tokio::io::duplex;
+
+    fn establish(initiator_key: u8, acceptor_key: u8) -> (Option<Tls>, Option<Tls>) {
+        let (mut near, mut far) = duplex(1 << 16);
+        let keys = ([initiator_key; 32], [acceptor_key; 32]);
+        let both = async {
+            tokio::try_join!(
+                Tls::establish(&mut near, &keys.0, true),
+                Tls::establish(&mut far, &keys.1, false)
+            )
+        };
+        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(both).unwrap()
+    }
+
+    fn ends() -> [(Sealer, Opener); 2] {
+        let (near, far) = establish(1, 1);
+        [near, far].map(|end| end.unwrap().split())
+    }
+
+    /// Decrypts `records`, which arrive in reads of at most `chunk` bytes.
+    fn open(opener: &mut Opener, mut records: &[u8], chunk: usize) -> io::Result<Vec<u8>> {
+        let mut all = Vec::new();
+        loop {
+            let receive = |into: &mut [u8]| Read::take(&mut records, chunk as u64).read(into);
+            if opener.read_with(receive, |plaintext| Write::write(&mut all, plaintext).unwrap())? == 0 {
+                return Ok(all);
+            }
+        }
+    }
+
+    #[test]
+    fn negotiates_tls_1_3_with_post_quantum_key_exchange() {
+        let (Some(near), Some(far)) = establish(1, 1) else { panic!("not confirmed") };
+        assert_eq!(near.connection.protocol_version(), Some(ProtocolVersion::TLSv1_3));
+        let group = near.connection.negotiated_key_exchange_group().unwrap();
+        assert_eq!(group.name(), NamedGroup::X25519MLKEM768);
+        assert_eq!(near.secret.bytes("binding"), far.secret.bytes("binding"));
+    }
+
+    #[test]
+    fn both_ends_reject_a_different_session_key() {
+        assert!(matches!(establish(1, 2), (None, None)));
+    }
+
+    /// The relay completes a TLS handshake with each end, and forwards the plaintext.
+    #[tokio::test]
+    async fn confirmations_cannot_be_relayed_between_two_sessions() {
+        let ((mut near, relay_near), (relay_far, mut far)) = (duplex(1 << 16), duplex(1 << 16));
+        let relay = async {
+            let mut sides =
+                [(server().unwrap(), relay_near, [0; 32]), (client().unwrap(), relay_far, [0; 32])];
+            for (connection, stream, confirmation) in &mut sides {
+                while connection.reader().read_exact(confirmation).is_err() {
+                    send_pending(connection, stream).await.unwrap();
+                    receive_record(connection, stream).await.unwrap();
+                }
+            }
+            let forwarded = [sides[1].2, sides[0].2];
+            for ((connection, stream, _), confirmation) in sides.iter_mut().zip(forwarded) {
+                connection.writer().write_all(&confirmation).unwrap();
+                send_pending(connection, stream).await.unwrap();
+            }
+        };
+        let ends = tokio::join!(
+            Tls::establish(&mut near, &[1; 32], true),
+            Tls::establish(&mut far, &[1; 32], false),
+            relay
+        );
+        assert!(matches!(ends, (Ok(None), Ok(None), ())));
+    }
+
+    #[test]
+    fn data_flows_both_ways_across_key_updates() {
+        let mut ends = ends();
+        for round in 0..6 {
+            if round % 3 == 0 {
+                ends[0].0.0.lock().refresh_traffic_keys().unwrap();
+            }
+            let mut records = Vec::new();
+            ends[0].0.seal([&[round; 20_000][..]], usize::MAX, &mut records);
+            assert_eq!(open(&mut ends[1].1, &records, usize::MAX).unwrap(), [round; 20_000]);
+            ends.swap(0, 1);
+        }
+    }
+
+    #[test]
+    fn sealing_after_a_fatal_error_sends_only_the_alert() {
+        let [(mut near_sealer, mut near_opener), (mut far_sealer, mut far_opener)] = ends();
+        let (mut request, mut response) = (Vec::new(), Vec::new());
+        near_sealer.seal([&b"request"[..]], usize::MAX, &mut request);
+        assert!(open(&mut far_opener, &request.repeat(2), usize::MAX).is_err());
+        assert_eq!(far_sealer.seal([&b"response"[..]], usize::MAX, &mut response), 8);
+        assert_eq!(
+            open(&mut near_opener, &response, usize::MAX).unwrap_err().kind(),
+            io::ErrorKind::InvalidData
+        );
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn any_split_of_writes_and_reads_round_trips(
+            lengths in prop::collection::vec(0usize..60_000, 1..6), limit in 1usize..100_000, chunk in 1usize..200_000,
+        ) {
+            let parts: Vec<Vec<u8>> = lengths.iter().map(|bytes| vec![*bytes as u8; *bytes]).collect();
+            let ([(mut sealer, _), (_, mut opener)], all, mut records) = (ends(), parts.concat(), Vec::new());
+            let taken = sealer.seal(parts.iter().map(Vec::as_slice), limit, &mut records);
+            prop_assert!(taken >= limit.min(all.len()) && taken < limit + PLAINTEXT_BYTES);
+            prop_assert_eq!(sealer.seal([&all[taken..]], usize::MAX, &mut records), all.len() - taken);
+            prop_assert_eq!(open(&mut opener, &records, chunk).unwrap(), all);
+        }
+
+        #[test]
+        fn a_modified_record_is_rejected(at in HEADER_BYTES..1022, bit in 0u8..8) {
+            let ([(mut sealer, _), (_, mut opener)], mut records) = (ends(), Vec::new());
+            sealer.seal([&[3; 1000][..]], usize::MAX, &mut records);
+            records[at] ^= 1 << bit;
+            prop_assert_eq!(open(&mut opener, &records, usize::MAX).unwrap_err().kind(), io::ErrorKind::InvalidData);
+        }
+    }
+}
