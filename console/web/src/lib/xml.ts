@@ -1,38 +1,40 @@
-// XML of S3, IAM and STS, as small trees.
+// A small wrapper for reading the XML responses of S3, IAM and STS.
 
-export class Tree {
+export class XmlNode {
   constructor(private readonly element: Element | undefined) {}
 
   get name(): string {
     return this.element?.localName ?? "";
   }
 
-  /** The first child of this name; an empty tree when there is none. */
-  child(name: string): Tree {
-    return new Tree(this.children(name)[0]?.element);
+  /** The first child with this name, or an empty node. */
+  child(name: string): XmlNode {
+    return new XmlNode(this.children(name)[0]?.element);
   }
 
-  children(name?: string): Tree[] {
+  children(name?: string): XmlNode[] {
     const all = [...(this.element?.children ?? [])];
-    return all.filter((one) => name === undefined || one.localName === name).map((one) => new Tree(one));
+    return all
+      .filter((element) => name === undefined || element.localName === name)
+      .map((element) => new XmlNode(element));
   }
 
-  /** The text of a child; empty when there is none. */
+  /** The text of the named child, or of this node; empty if there is none. */
   text(name?: string): string {
     return (name === undefined ? this : this.child(name)).element?.textContent ?? "";
   }
 
-  /** Of IAM's lists. */
-  members(name: string): Tree[] {
+  /** The elements of an IAM list. */
+  members(name: string): XmlNode[] {
     return this.child(name).children("member");
   }
 }
 
-export function parsed(text: string): Tree {
-  // Of an error the parser makes a page with a style, which the page's policy refuses with noise.
-  if (!text.startsWith("<")) return new Tree(undefined);
+export function parseXml(text: string): XmlNode {
+  // On invalid input, DOMParser creates a styled error document, which logs a Content Security Policy violation.
+  if (!text.startsWith("<")) return new XmlNode(undefined);
   const root = new DOMParser().parseFromString(text, "application/xml").documentElement;
-  return new Tree(
+  return new XmlNode(
     root.getElementsByTagName("parsererror").length || root.localName === "parsererror" ? undefined : root,
   );
 }

@@ -13,7 +13,7 @@ export function objectSteps(page, cluster) {
   };
   const setVersioning = (status) =>
     s3("PUT", "?versioning", {}, `<VersioningConfiguration><Status>${status}</Status></VersioningConfiguration>`);
-  const open = (place) => page.evaluate((hash) => location.assign(`#/${hash}`), place);
+  const open = (route) => page.evaluate((hash) => location.assign(`#/${hash}`), route);
   const button = (name, within = page) => within.getByRole("button", { name, exact: true });
   const dialog = () => page.getByRole("dialog");
   const askToRestore = async (key) => {
@@ -21,8 +21,8 @@ export function objectSteps(page, cluster) {
     await page.getByRole("heading", { name: key, level: 1 }).waitFor();
     await button("Restore").first().click();
   };
-  const confirm = async (verb) => {
-    await button(verb, dialog()).click();
+  const confirm = async (confirmLabel) => {
+    await button(confirmLabel, dialog()).click();
     await dialog().waitFor({ state: "detached" });
   };
   return {
@@ -69,14 +69,14 @@ export function objectSteps(page, cluster) {
     },
     "delete leaves out selected entries that are no longer shown": async () => {
       await open(`bucket?bucket=${BUCKET}`);
-      const showVersions = page.getByLabel("Older versions and deleted files");
+      const showVersions = page.getByLabel("Show versions");
       await showVersions.check();
       await page.getByLabel("Select blocked").nth(1).check();
       await showVersions.uncheck();
-      await page.getByRole("columnheader", { name: "Changed" }).waitFor();
+      await page.getByRole("columnheader", { name: "Last modified" }).waitFor();
       await page.getByLabel("Select kms").check();
       await page.getByLabel("Select s3").check();
-      await page.getByLabel("Find by the beginning of the name").fill("k");
+      await page.getByLabel("Filter by prefix").fill("k");
       await page.getByText("1 selected").waitFor();
       await button("Delete").click();
       await confirm("Delete");

@@ -1,0 +1,186 @@
+//! The benchmarks of RDMA, as an operator runs them: they print their tables, and what they read is what was stored.
+
+use crate::common::{TestFolder, Up, free_ports, program};
+use std::path::Path;
+use std::process::{Command, Output};
+use tenfour_daemon::config::Credentials;
+
+fn bench(arguments: &[&str]) -> (String, Output) {
+    let output = Command::new(program()).arg("bench").args(arguments).output().expect("bench");
+    (String::from_utf8_lossy(&output.stdout).into_owned(), output)
+}
+
+fn succeeded(arguments: &[&str]) -> String {
+    let (text, output) = bench(arguments);
+    assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    text
+}
+
+#[test]
+fn the_fabric_is_measured_on_shm_and_tcp() {
+    // The benchmark takes all cores, so no cluster may run meanwhile.
+    let _turn = TestFolder::new();
+    let text = succeeded(&["fabric", "--fabric", "shm,tcp", "--sizes", "4KiB", "--milliseconds", "50"]);
+    for kind in ["WRITE", "WRITE+imm", "READ", "SEND", "grant"] {
+        for fabric in ["shm", "tcp"] {
+            let is_row = |line: &str| line.split_whitespace().take(3).eq([fabric, "event", kind]);
+            assert!(text.lines().any(is_row), "{fabric} {kind}: {text}");
+        }
+    }
+}
+
+#[test]
+fn s3_over_rdma_is_measured_beside_http() {
+    let place = TestFolder::new();
+    let rdma = format!("127.0.0.1:{}", free_ports(1));
+    // Without a cache, so that every GET asks nodes, of whose time a part of the report speaks.
+    let up = ["--nodes", "3", "--cache", "0", "--timeout-scale", "2", "--rdma", &rdma];
+    let up = Up::start(&place, 1, &up);
+    let (folder, json) = (up.folder.display().to_string(), place.path().join("rows.json"));
+    let json_file = json.display().to_string();
+    let options = ["--concurrency", "2", "--seconds", "1", "--rounds", "2", "--json", &json_file];
+    let text = succeeded(&[&["rdma", "--data", &folder, "--fabric", "shm,tcp"], &options[..]].concat());
+    assert!(text.contains("native / http") && text.contains("where the time goes"), "{text}");
+    let rows = rows(&json);
+    let rows = rows["rows"].as_array().expect("rows");
+    for operation in ["PUT", "GET"] {
+        for bytes in [4 << 10, 1 << 20] {
+            for over in ["http", "shm", "tcp"] {
+                let row = rows.iter().find(|row| {
+                    row["operation"] == operation && row["object_bytes"] == bytes && row["over"] == over
+                });
+                let row = row.unwrap_or_else(|| panic!("{operation} {bytes} {over}: {text}"));
+                assert_eq!(row["failures"], 0);
+                for positive in ["operations_per_second", "p50_us", "client_and_gateway_cpu_us_per_operation"]
+                {
+                    assert!(row[positive].as_f64().is_some_and(|value| value > 0.0), "{positive}: {row}");
+                }
+                let breakdown = &row["breakdown"];
+                assert!(breakdown["metadata_us"].as_f64().is_some_and(|us| us > 0.0), "{row}");
+                assert!(breakdown["nodes_us"].as_f64().is_some_and(|us| us > 0.0), "{row}");
+                let copy_us = breakdown["copy_us"].as_f64();
+                assert_eq!(copy_us.is_some_and(|us| us > 0.0), operation == "PUT", "{row}");
+                assert!(
+                    copy_us.is_some() || breakdown["copy_us"].is_null(),
+                    "not counted, not nothing: {row}"
+                );
+            }
+        }
+    }
+    // By hand, as for a gateway of another machine.
+    let endpoint = format!("tcp:{rdma}");
+    let keys = ["--access-key", &up.credentials.access_key, "--secret-key", &up.credentials.secret_key];
+    let named = ["rdma", "--at", &endpoint, "--endpoint", &up.endpoints[0], "--sizes", "1B"];
+    let text =
+        succeeded(&[&named[..], &keys, &["--concurrency", "1", "--seconds", "1", "--rounds", "1"]].concat());
+    assert!(text.contains("native / http"), "{text}");
+    let wrong = bench(&["rdma", "--data", &folder, "--fabric", "verbs"]).1;
+    assert!(!wrong.status.success() && String::from_utf8_lossy(&wrong.stderr).contains("--fabric verbs"));
+    up.stop();
+}
+
+#[test]
+fn encryption_is_measured_beside_plain_text_and_openssl() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &["--nodes", "1", "--timeout-scale", "2"]);
+    let (folder, json) = (up.folder.display().to_string(), place.path().join("rows.json"));
+    let json_file = json.display().to_string();
+    let options = ["encryption", "--data", &folder, "--size", "1MiB", "--rounds", "2", "--json", &json_file];
+    let text = succeeded(&options);
+    assert!(text.contains("added / openssl") && text.contains("One core encrypts"), "{text}");
+    let found = rows(&json);
+    for (row, operation) in [(&found["rows"][0], "PUT"), (&found["rows"][1], "GET")] {
+        assert!(row["operation"] == operation && row["over"] == "http", "{row}");
+        for positive in ["plain_ms", "encrypted_ms", "encrypted_mb_per_s"] {
+            assert!(row[positive].as_f64().is_some_and(|value| value > 0.0), "{positive}: {row}");
+        }
+    }
+    let counted = Command::new(program()).args(["admin", "kms", "usage", "--data", &folder]).output();
+    let counted = String::from_utf8_lossy(&counted.expect("it runs").stdout).into_owned();
+    let buckets: Vec<Vec<&str>> =
+        counted.lines().skip(1).map(|line| line.split_whitespace().take(2).collect()).collect();
+    assert_eq!(buckets, [["tenfour-bench", "none"], ["tenfour-bench-sse", "SSE-S3"]]);
+    let refused = bench(&["encryption", "--data", &folder, "--bucket", "tenfour-bench-sse"]).1;
+    assert!(
+        !refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("nothing to compare")
+    );
+    up.stop();
+}
+
+fn rows(json: &Path) -> serde_json::Value {
+    serde_json::from_slice(&std::fs::read(json).expect("the results")).expect("JSON")
+}
+
+#[test]
+fn training_is_measured_over_http_and_shm_and_its_data_is_used_again() {
+    let place = TestFolder::new();
+    let rdma = format!("127.0.0.1:{}", free_ports(1));
+    let up = Up::start(&place, 1, &["--nodes", "3", "--timeout-scale", "2", "--rdma", &rdma]);
+    let (folder, json) = (up.folder.display().to_string(), place.path().join("rows.json"));
+    let json_file = json.display().to_string();
+    // Some images share stripes, others do not; the shards are read by several ranges, and a checkpoint's last part is a short one.
+    let data = ["--images", "150", "--image-size", "80KiB", "--shard-size", "9MiB", "--seed", "7"];
+    let course = ["--epochs", "2", "--workers", "3", "--batch", "16", "--step", "1ms", "--json", &json_file];
+    let checkpoint = ["--ranks", "2", "--checkpoint", "12MiB", "--part", "5MiB"];
+    let tenants = ["--tenants", "2", "--seconds", "1"];
+    let options = [&data[..], &course, &checkpoint].concat();
+    let text = succeeded(&[&["train", "--data", &folder][..], &options, &tenants].concat());
+    let found = rows(&json);
+    assert_eq!(found["stored_objects"], 151, "150 images and a shard: {text}");
+    for over in ["http", "shm"] {
+        let row = |load: &str| {
+            let is_line = |line: &str| line.split_whitespace().take(2).eq([load, over]);
+            assert!(text.lines().any(is_line), "{load} over {over}: {text}");
+            let mut rows = found["rows"].as_array().expect("rows").iter();
+            rows.find(|row| row["load"] == load && row["over"] == over).expect("a row")
+        };
+        let (images, shards) = (row("images"), row("shards"));
+        assert_eq!((&images["operations"], &images["requests"]), (&300.into(), &300.into()));
+        assert_eq!((&shards["operations"], &shards["requests"]), (&300.into(), &4.into()));
+        assert!(shards["bytes"].as_u64() > images["bytes"].as_u64(), "tar's headers are read, too");
+        assert!(images["gpu_idle_percent"].as_f64().is_some_and(|idle| (0.0..=100.0).contains(&idle)));
+        for load in ["save", "resume"] {
+            assert_eq!(row(load)["operations"], 6, "of two ranks, three parts each");
+            assert_eq!(row(load)["bytes"], 24 << 20);
+        }
+        let tenants = row("tenants")["tenants"].as_array().expect("tenants");
+        assert_eq!(tenants.len(), 2);
+        for tenant in tenants {
+            assert!(tenant["images"].as_u64() > Some(0) && tenant["other_requests"].as_u64() > Some(0));
+        }
+        for load in ["images", "shards", "save", "resume", "tenants"] {
+            let roles = row(load)["cpu_seconds_by_role"].as_object().expect("roles");
+            assert!(roles.keys().eq(["gateway", "meta", "node"]), "{roles:?}");
+        }
+    }
+
+    // As any other S3 endpoint, known by its address and keys alone.
+    let Credentials { access_key, secret_key } = &up.credentials;
+    let at = ["train", "--endpoint", &up.endpoints[0], "--access-key", access_key, "--secret-key"];
+    let few = ["--ranks", "0", "--tenants", "0"];
+    succeeded(&[&at[..], &[secret_key], &data, &course, &few].concat());
+    let found = rows(&json);
+    assert_eq!((&found["stored_objects"], found["rows"].as_array().map(Vec::len)), (&0.into(), Some(2)));
+    let refused = bench(&[&at[..], &["wrong"], &data, &few].concat()).1;
+    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(!refused.status.success() && said.contains(&up.endpoints[0]) && said.contains("403"), "{said}");
+    up.stop();
+}
+
+#[test]
+fn what_is_missing_is_said() {
+    let stderr = |arguments: &[&str]| {
+        let output = bench(arguments).1;
+        assert!(!output.status.success(), "{arguments:?}");
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    };
+    assert!(stderr(&["rdma"]).contains("--data DIR"));
+    assert!(stderr(&["rdma", "--data", "/nowhere"]).contains("holds no cluster"));
+    assert!(stderr(&["rdma", "--data", "/nowhere", "--sizes", "1GiB"]).contains("64MiB at most"));
+    let short = stderr(&["rdma", "--data", "/nowhere", "--seconds", "6", "--rounds", "1000"]);
+    assert!(short.contains("slices of 6 ms") && short.contains("500 ms or more"), "{short}");
+    assert!(stderr(&["train"]).contains("--data DIR"));
+    assert!(stderr(&["train", "--part", "1MiB"]).contains("no parts below 5MiB"));
+    assert!(stderr(&["train", "--image-size", "0"]).contains("--image-size"));
+    assert!(stderr(&["train", "--checkpoint", "0"]).contains("--ranks 0"));
+}

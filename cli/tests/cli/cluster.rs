@@ -1,0 +1,484 @@
+//! Whole clusters, driven from outside: S3 clients, two gateways, restarts, the demo, bad starts.
+
+use crate::common::{TestFolder, Up, block_on, fetched, program, python_tool, signal};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::fs::Permissions;
+use std::io::{BufRead, BufReader};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+use std::time::{Duration, Instant};
+use tenfour_client::{ClientError, Pattern};
+use tenfour_daemon::config::{self, Credentials};
+use tenfour_daemon::connect::cluster_section_of;
+use tenfour_daemon::internal_gateway::with_internal_gateway;
+use tenfour_daemon::verify::{Widths, widths};
+use tenfour_rdma::Fabric;
+use tenfour_report::stripes::all_stripes;
+
+#[test]
+fn the_demo_in_small() {
+    let _place = TestFolder::new();
+    let output =
+        Command::new(program()).args(["demo", "--small", "--seed", "104"]).output().expect("the demo");
+    let told = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{told}\n{}", String::from_utf8_lossy(&output.stderr));
+    assert!(told.contains("4 of 14 nodes killed") && !told.contains('✘'), "{told}");
+}
+
+/// What others than its owner may read, write or enter.
+fn open_to_others(folder: &Path) -> String {
+    let found = Command::new("find").arg(folder).args(["-perm", "/077"]).output().expect("find");
+    String::from_utf8_lossy(&found.stdout).into_owned()
+}
+
+#[test]
+fn an_error_is_told_by_the_status_where_the_log_cannot_be_written() {
+    let full = std::fs::File::options().write(true).open("/dev/full").expect("it is always full");
+    let ended = Command::new(program()).args(["meta", "--config", "/nowhere"]).stderr(full).status();
+    assert_eq!(ended.expect("it runs").code(), Some(1));
+}
+
+#[test]
+fn everything_is_there_after_a_restart() {
+    let place = TestFolder::new();
+    let objects: Vec<(String, Pattern)> = [0, 1, 3904, 3905, 100_000, 10 << 20, (10 << 20) + 1, 25 << 20]
+        .map(|len| (format!("object-{len}"), Pattern::new(len, len)))
+        .to_vec();
+    let up = Up::start(&place, 1, &[]);
+    block_on(async {
+        let client = up.client(0, "kept");
+        client.create_bucket().await.expect("bucket");
+        for (key, pattern) in &objects {
+            client.put(key, *pattern).await.expect(key);
+        }
+        client.put("replaced", Pattern::new(1, 1000)).await.expect("put");
+        client.put("replaced", Pattern::new(2, 2000)).await.expect("put");
+        client.put("deleted", Pattern::new(3, 3000)).await.expect("put");
+        client.delete("deleted").await.expect("delete");
+    });
+    let keys = up.credentials.clone();
+    assert_eq!(open_to_others(&up.folder), "", "the metadata holds all users' secret keys");
+    let replica = up.folder.join("meta-1");
+    up.stop();
+    // As earlier versions left it.
+    std::fs::set_permissions(&replica, Permissions::from_mode(0o755)).expect("it is ours");
+    // Whoever starts it was given the keys before the secret one was rotated.
+    let older = [("TENFOUR_ACCESS_KEY", &*keys.access_key), ("TENFOUR_SECRET_KEY", "an-older-secret")];
+    let up = Up::try_start(&place, 1, &[], &older).expect("it starts");
+    let told = std::fs::read_to_string(place.path().join("up.log")).expect("its log");
+    assert!(told.contains("TENFOUR_SECRET_KEY is out of date"), "{told}");
+    assert_eq!(open_to_others(&up.folder), "");
+    assert_eq!(up.credentials.secret_key, keys.secret_key);
+    block_on(async {
+        let client = up.client(0, "kept");
+        for (key, pattern) in &objects {
+            client.get_compare(key, pattern).await.expect(key);
+        }
+        client.get_compare("replaced", &Pattern::new(2, 2000)).await.expect("the second version");
+        assert!(
+            matches!(client.get_bytes("deleted", None).await, Err(ClientError::Status { status, .. }) if status == 404)
+        );
+        assert_eq!(client.list("", None, None).await.expect("list").objects.len(), objects.len() + 1);
+    });
+}
+
+#[test]
+fn two_gateways_read_each_others_writes_at_once() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 2, &[]);
+    block_on(async {
+        let clients = [up.client(0, "shared"), up.client(1, "shared")];
+        clients[0].create_bucket().await.expect("bucket");
+        for round in 0..100u64 {
+            let (writer, reader) = (&clients[(round % 2) as usize], &clients[(1 - round % 2) as usize]);
+            let pattern = Pattern::new(round, 1 + round * 37 % 9000);
+            writer.put("hot", pattern).await.expect("put");
+            reader.get_compare("hot", &pattern).await.expect("the other gateway sees what was acknowledged");
+            let listed = reader.list("hot", None, None).await.expect("list");
+            assert_eq!(listed.objects, [("hot".to_owned(), pattern.len())]);
+            if round % 10 == 9 {
+                reader.delete("hot").await.expect("delete");
+                assert!(writer.get_bytes("hot", None).await.is_err(), "the other gateway sees the deletion");
+            }
+        }
+    });
+}
+
+#[test]
+fn unmodified_s3_clients() {
+    let (Some(python), Some(aws)) = (python_tool("python"), python_tool("aws")) else { return };
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &[]);
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/tests/s3_clients.py");
+    let keys = &up.credentials;
+    let endpoint = &up.endpoints[0];
+    let checked = Command::new(&python)
+        .arg(script)
+        .args([endpoint, &keys.access_key, &keys.secret_key, "--domain", "localhost"])
+        .output()
+        .expect("boto3");
+    succeeded(&checked);
+
+    let files = place.path().join("files");
+    std::fs::create_dir_all(files.join("deep")).expect("folder");
+    for number in 0..60u64 {
+        let name = if number % 2 == 0 { format!("{number}.bin") } else { format!("deep/{number}.bin") };
+        std::fs::write(files.join(name), Pattern::new(number, number * 997).to_bytes()).expect("file");
+    }
+    std::fs::write(place.path().join("large"), Pattern::new(9, 30 << 20).to_bytes()).expect("file");
+    let s3 = |arguments: &[&str]| {
+        let output = Command::new(&aws)
+            .args(["--endpoint-url", endpoint, "--region", "us-east-1", "--cli-read-timeout", "20", "s3"])
+            .args(arguments)
+            .current_dir(place.path())
+            .env("AWS_ACCESS_KEY_ID", &keys.access_key)
+            .env("AWS_SECRET_ACCESS_KEY", &keys.secret_key)
+            // A second attempt would hide an answer that the client did not understand.
+            .env("AWS_MAX_ATTEMPTS", "1")
+            .output()
+            .expect("aws");
+        succeeded(&output);
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
+    s3(&["mb", "s3://work"]);
+    let libraries = Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/tests/s3_libraries.py");
+    let checked = Command::new(python)
+        .arg(libraries)
+        .args([endpoint, &keys.access_key, &keys.secret_key, "work"])
+        .output()
+        .expect("the libraries of training jobs");
+    succeeded(&checked);
+    s3(&["cp", "large", "s3://work/large"]);
+    s3(&["cp", "s3://work/large", "back"]);
+    assert!(std::fs::read(place.path().join("back")).expect("back") == Pattern::new(9, 30 << 20).to_bytes());
+    s3(&["sync", "files", "s3://work/files"]);
+    assert_eq!(s3(&["ls", "--recursive", "s3://work/files/"]).lines().count(), 60);
+    s3(&["sync", "s3://work/files", "again"]);
+    succeeded(
+        &Command::new("diff")
+            .args(["-r", "files", "again"])
+            .current_dir(place.path())
+            .output()
+            .expect("diff"),
+    );
+    s3(&["rm", "--recursive", "s3://work/files/"]);
+    assert_eq!(s3(&["ls", "--recursive", "s3://work/"]).lines().count(), 1);
+    s3(&["rb", "--force", "s3://work"]);
+}
+
+#[test]
+fn who_trusts_the_certificate_is_served_over_tls() {
+    let (Some(python), Some(aws)) = (python_tool("python"), python_tool("aws")) else { return };
+    let place = TestFolder::new();
+    let manual = include_str!("../../../docs/operations/deploying.md");
+    let command = manual.split("```sh\n").find_map(|text| text.strip_prefix("openssl req -x509"));
+    let command = command.and_then(|text| text.split_once("\ntenfour up")).expect("the manual's command").0;
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &format!("openssl req -x509{command}")]).current_dir(place.path());
+    succeeded(&shell.output().expect("openssl"));
+    let [certificate, key] =
+        ["cert.pem", "key.pem"].map(|name| place.path().join(name).display().to_string());
+    let up = Up::start(&place, 1, &["--nodes", "3", "--tls-certificate", &certificate, "--tls-key", &key]);
+    let endpoint = up.endpoints[0].replace("http://", "https://");
+    std::fs::write(place.path().join("sent"), Pattern::new(1, 20 << 20).to_bytes()).expect("file");
+    for arguments in
+        [["mb", "s3://work", ""], ["cp", "sent", "s3://work/key"], ["cp", "s3://work/key", "back"]]
+    {
+        let output = Command::new(&aws)
+            .args(["--endpoint-url", &endpoint, "--region", "us-east-1", "--ca-bundle", &certificate, "s3"])
+            .args(arguments.iter().filter(|argument| !argument.is_empty()))
+            .current_dir(place.path())
+            .env("AWS_ACCESS_KEY_ID", &up.credentials.access_key)
+            .env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key)
+            .output()
+            .expect("aws");
+        succeeded(&output);
+    }
+    assert!(std::fs::read(place.path().join("back")).expect("back") == Pattern::new(1, 20 << 20).to_bytes());
+    // It speaks TLS by rustls, which takes no authority's certificate for a server's.
+    let read = "import obstore, sys; from obstore.store import S3Store; from pathlib import Path; \
+                options = {'root_certificate': Path('cert.pem').read_bytes()}; \
+                store = S3Store('work', endpoint=sys.argv[1], region='us-east-1', client_options=options); \
+                assert bytes(obstore.get(store, 'key').bytes()) == Path('sent').read_bytes()";
+    let mut reading = Command::new(python);
+    reading.args(["-c", read, &endpoint]).current_dir(place.path());
+    reading.env("AWS_ACCESS_KEY_ID", &up.credentials.access_key);
+    reading.env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key);
+    succeeded(&reading.output().expect("obstore"));
+    let measured = Command::new(program())
+        .args(["bench", "s3", "--endpoint", &endpoint, "--ca-bundle", &certificate])
+        .args(["--sizes", "4KiB", "--concurrency", "1", "--seconds", "1"])
+        .env("AWS_ACCESS_KEY_ID", &up.credentials.access_key)
+        .env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key)
+        .output()
+        .expect("bench");
+    succeeded(&measured);
+}
+
+#[test]
+fn a_second_cluster_in_the_same_folder_or_on_the_same_port_is_refused() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &["--nodes", "3"]);
+    let Err(refused) = Up::try_start(&place, 1, &[], &[]) else { panic!("two clusters in one folder") };
+    assert!(refused.contains("is running in"), "{refused}");
+    let port = up.endpoints[0].trim_start_matches("http://");
+    let other = place.path().join("other");
+    let output =
+        Command::new(program()).args(["up", "--s3", port, "--data"]).arg(&other).output().expect("up");
+    let told = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && told.contains("--s3"), "{told}");
+    let port = "127.0.0.1:1";
+    let output = Command::new(program())
+        .args(["up", "--s3", port, "--rdma", port, "--data"])
+        .arg(&other)
+        .output()
+        .expect("up");
+    let told = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && told.contains("--s3 and --rdma both need"), "{told}");
+    up.stop();
+    let output = Command::new(program())
+        .args(["up", "--nodes", "5", "--data"])
+        .arg(place.path().join("data"))
+        .output()
+        .expect("up");
+    let told = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && told.contains("3 nodes"), "{told}");
+    let others = [("TENFOUR_ACCESS_KEY", "another"), ("TENFOUR_SECRET_KEY", "another-secret")];
+    let Err(refused) = Up::try_start(&place, 1, &[], &others) else { panic!("another root user") };
+    assert!(refused.contains("another access key"), "{refused}");
+}
+
+#[test]
+fn every_process_may_open_as_many_files_as_the_hard_limit_says() {
+    let place = TestFolder::new();
+    let usual = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: Some(1000), ..usual }).expect("a lower limit");
+    let up = Up::start(&place, 1, &["--nodes", "3"]);
+    setrlimit(Resource::Nofile, usual).expect("the usual limit");
+    for pid in ["meta", "node", "gateway"].into_iter().flat_map(|role| up.pids(role)) {
+        let limits = std::fs::read_to_string(format!("/proc/{pid}/limits")).expect("its limits");
+        let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).expect("a limit");
+        let [soft, hard, _] = files.split_whitespace().collect::<Vec<_>>()[..] else { panic!("{files}") };
+        assert_eq!(soft, hard);
+    }
+}
+
+#[test]
+fn objects_deleted_while_shards_are_verified_are_no_damage() {
+    let place = TestFolder::new();
+    // A backup would keep what is deleted.
+    let up = Up::start(&place, 1, &["--nodes", "3", "--metadata-backup-every", "0"]);
+    let section = cluster_section_of(&up.folder).expect("its plan");
+    let client = up.client(0, "verified");
+    let check = with_internal_gateway(&section, Fabric::Auto, async |gateway| {
+        client.create_bucket().await?;
+        client.put("kept", Pattern::new(1, 1 << 20)).await?;
+        client.put("deleted", Pattern::new(2, 1 << 20)).await?;
+        let rows = all_stripes(gateway.metadata()).await?;
+        assert_eq!(widths(gateway, &rows).await?, Widths { stripes: 2, full: 2, narrowest: 14 });
+        client.delete("deleted").await?;
+        let began = Instant::now();
+        while gateway.verify(&rows).await.iter().all(|whole| *whole == 14) {
+            assert!(began.elapsed() < Duration::from_secs(120), "its shards are not collected");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        assert_eq!(widths(gateway, &rows).await?, Widths { stripes: 1, full: 1, narrowest: 14 });
+        Ok(())
+    });
+    block_on(check).expect("no failure");
+}
+
+#[test]
+fn a_command_that_is_interrupted_holds_nothing_back() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &["--nodes", "3"]);
+    let section = cluster_section_of(&up.folder).expect("its plan");
+    let interrupted = with_internal_gateway(&section, Fabric::Auto, async |_| {
+        signal(&[std::process::id()], "-INT");
+        std::future::pending::<anyhow::Result<()>>().await
+    });
+    assert_eq!(block_on(interrupted).expect_err("it never ends").to_string(), "interrupted");
+    let status = Command::new(program()).args(["status", "--json", "--data"]).arg(&up.folder).output();
+    let status: serde_json::Value =
+        serde_json::from_slice(&status.expect("the status").stdout).expect("JSON");
+    let leases = status["leases"].as_array().expect("leases");
+    let holders: Vec<_> = leases.iter().map(|lease| lease["gateway"].as_str()).collect();
+    assert_eq!(holders, [Some("gateway-1")]);
+}
+
+#[test]
+fn a_reader_that_has_seen_enough_ends_the_status_without_a_word() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &["--nodes", "3"]);
+    let (reader, writer) = std::io::pipe().expect("a pipe");
+    drop(reader);
+    let told = Command::new(program()).args(["status", "--data"]).arg(&up.folder).stdout(writer).output();
+    let told = told.expect("status");
+    let said = String::from_utf8_lossy(&told.stderr);
+    assert_eq!((told.status.code(), &*said), (Some(141), ""));
+}
+
+#[test]
+fn prometheus_is_told_how_the_cluster_is() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &["--nodes", "3"]);
+    let client = up.client(0, "measured");
+    block_on(async {
+        client.create_bucket().await.expect("bucket");
+        client.put("object", Pattern::new(1, 11 << 20)).await.expect("put");
+    });
+    let mut exporter = Command::new(program());
+    exporter.args(["exporter", "--listen", "127.0.0.1:0", "--data"]).arg(&up.folder).stdout(Stdio::piped());
+    let mut exporter = exporter.spawn().expect("it starts");
+    let mut told = BufReader::new(exporter.stdout.take().expect("piped")).lines();
+    let told = told.next().expect("a line").expect("text");
+    let address = told.split('/').nth(2).expect("an address").to_owned();
+    let value = |name: &str| {
+        let page = fetched(&address, "/metrics");
+        assert!(page.starts_with("HTTP/1.1 200") && page.ends_with("# EOF\n"), "{page}");
+        let line = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        line.map(|value| value.parse::<f64>().expect("a number"))
+    };
+    assert_eq!(value("tenfour_metadata_answers"), Some(1.0));
+    assert_eq!(value("tenfour_nodes_that_may_be_lost"), Some(0.0));
+    assert_eq!(value("tenfour_metadata_replicas_that_may_be_lost"), Some(1.0));
+    assert_eq!(value("tenfour_metadata_flush_wait_seconds{replica=\"3\",group=\"1\"}"), Some(0.0));
+    assert_eq!(value("tenfour_node_up{node=\"3\",rack=\"rack-1\"}"), Some(1.0));
+    assert_eq!(value("tenfour_gateway_puts_total{gateway=\"gateway-1\"}"), Some(1.0));
+    // Of fourteen shards of 1.1 MiB this one has four or five; nodes tell of them with their next heartbeat.
+    let began = Instant::now();
+    while value("tenfour_target_used_bytes{node=\"1\",target=\"1\"}") < Some(f64::from(4 << 20)) {
+        assert!(began.elapsed() < Duration::from_secs(60), "{}", fetched(&address, "/metrics"));
+    }
+    assert!(fetched(&address, "/").starts_with("HTTP/1.1 404"));
+    up.stop();
+    assert_eq!(value("tenfour_metadata_answers"), Some(0.0), "it goes on without the cluster");
+    signal(&[exporter.id()], "-TERM");
+    assert!(exporter.wait().expect("it ends").success());
+}
+
+/// Exit status and standard output of a check, which says nothing elsewhere.
+fn check(nodes: &str, which: &[&str]) -> (Option<i32>, String) {
+    let output = Command::new(program()).args(["status", "--check", nodes]).args(which).output();
+    let output = output.expect("the check");
+    assert_eq!(String::from_utf8_lossy(&output.stderr), "");
+    (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[test]
+fn a_check_tells_by_its_exit_status_what_may_be_lost() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &["--nodes", "7"]);
+    let folder = up.folder.to_str().expect("a plain name").to_owned();
+    let began = Instant::now();
+    let wait_for = |nodes, code, text: &str| {
+        // A busy machine may be late once.
+        while check(nodes, &["--data", &folder]) != (Some(code), format!("{text}\n")) {
+            assert!(began.elapsed() < Duration::from_secs(120), "{:?}", check(nodes, &["--data", &folder]));
+        }
+    };
+    wait_for("2", 0, "OK: 2 more nodes and 1 metadata replicas may be lost");
+    wait_for("3", 1, "FAILED: only 2 more nodes may be lost, not 3");
+    up.stop();
+    let (config, hurried) =
+        (Path::new(&folder).join("meta-1/config.toml"), place.path().join("hurried.toml"));
+    let text = std::fs::read_to_string(config).expect("its configuration");
+    std::fs::write(&hurried, text.replace("timeout_scale = 1.0", "timeout_scale = 0.1")).expect("written");
+    let (code, told) = check("0", &["--config", hurried.to_str().expect("a plain name")]);
+    assert_eq!(code, Some(1));
+    // Of a majority, or of any: a busy machine may find both limits passed.
+    assert!(told.starts_with("FAILED: no "), "{told}");
+}
+
+#[test]
+fn users_own_their_buckets() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 2, &["--nodes", "3"]);
+    let admin = |arguments: &[&str]| {
+        let output = Command::new(program())
+            .arg("admin")
+            .args(arguments)
+            .arg("--data")
+            .arg(&up.folder)
+            .output()
+            .expect("admin");
+        succeeded(&output);
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
+    for name in ["alice", "bobby"] {
+        admin(&["user", "add", name, "--access-key", name, "--secret-key", "a-secret-of-sixteen"]);
+    }
+    block_on(async {
+        let client = |gateway: usize, user: &str, secret: &str| {
+            tenfour_client::S3::new(&up.endpoints[gateway], "us-east-1", "alices", user, secret)
+                .expect("client")
+        };
+        let denied = |result: Result<_, ClientError>| matches!(result, Err(ClientError::Status { status, .. }) if status == 403);
+        let alice = client(0, "alice", "a-secret-of-sixteen");
+        alice.create_bucket().await.expect("her bucket");
+        alice.put("key", Pattern::new(1, 10)).await.expect("her object");
+        assert!(
+            denied(client(1, "bobby", "a-secret-of-sixteen").get_bytes("key", None).await),
+            "another user"
+        );
+        assert!(
+            denied(client(1, "alice", "a-secret-of-sixteeN").get_bytes("key", None).await),
+            "a wrong secret"
+        );
+        assert!(
+            denied(client(1, "nobody", "a-secret-of-sixteen").get_bytes("key", None).await),
+            "an unknown user"
+        );
+        up.client(1, "alices").get_compare("key", &Pattern::new(1, 10)).await.expect("root");
+        admin(&["user", "disable", "alice"]);
+        for gateway in 0..2 {
+            assert!(
+                denied(client(gateway, "alice", "a-secret-of-sixteen").get_bytes("key", None).await),
+                "disabled"
+            );
+        }
+        admin(&["user", "enable", "alice"]);
+        client(1, "alice", "a-secret-of-sixteen")
+            .get_compare("key", &Pattern::new(1, 10))
+            .await
+            .expect("enabled again");
+
+        let old = up.client(0, "alices");
+        let rotated = |key: &str| {
+            let told = admin(&["user", "rotate-secret", key]);
+            told.lines()
+                .find_map(|line| line.trim().strip_prefix("secret key  "))
+                .expect("a secret")
+                .to_owned()
+        };
+        let secret = rotated("alice");
+        for gateway in 0..2 {
+            let refused = client(gateway, "alice", "a-secret-of-sixteen").get_bytes("key", None).await;
+            assert!(denied(refused), "a secret that was replaced");
+            let alice = client(gateway, "alice", &secret);
+            alice.get_compare("key", &Pattern::new(1, 10)).await.expect("still her bucket");
+        }
+        // Root's is kept, also when nobody reads what is printed.
+        let (reader, writer) = std::io::pipe().expect("a pipe");
+        drop(reader);
+        let unread = Command::new(program())
+            .args(["admin", "user", "rotate-secret", &up.credentials.access_key, "--data"])
+            .arg(&up.folder)
+            .env("TENFOUR_USER_SECRET_KEY", "another-secret-of-root")
+            .stdout(writer)
+            .status();
+        assert_eq!(unread.expect("admin").code(), Some(141));
+        assert!(denied(old.get_bytes("key", None).await), "a leaked secret of root");
+        let kept: Credentials = config::read(&up.folder.join("credentials")).expect("root's keys");
+        assert_eq!(kept.access_key, up.credentials.access_key);
+        assert_eq!(kept.secret_key, "another-secret-of-root");
+        let root = client(0, &kept.access_key, &kept.secret_key);
+        root.get_compare("key", &Pattern::new(1, 10)).await.expect("root");
+    });
+}
+
+fn succeeded(output: &Output) {
+    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{}\n{out}\n{err}", output.status);
+}

@@ -1,0 +1,384 @@
+//! What operators and their load balancers meet at a cluster that runs: gateways that start, stop and fail to, and commands.
+
+use crate::common::{Process, TestFolder, Up, block_on, free_ports, program, signal};
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::process::{Child, Command, Output, Stdio};
+use std::time::{Duration, Instant};
+use tenfour_client::{Pattern, S3};
+use tenfour_daemon::config::{self, Credentials, GatewayFile};
+use tenfour_daemon::connect::{cluster_section_of, connect};
+use tenfour_metadata_client::api::cluster::BucketChange;
+use tenfour_metadata_client::api::{ClusterAnswer, ClusterCommand, ClusterQuery};
+use tenfour_ops::lifecycle::{DOCUMENT, Expiration, Lifecycle, Rule};
+use tenfour_ops::now_ms;
+use tenfour_report::units::Period;
+use tenfour_types::LeaseId;
+
+/// However slow the machine is.
+const PATIENCE: Duration = Duration::from_secs(60);
+const SSE: &str = "x-amz-server-side-encryption";
+const SSE_KEY: &str = "x-amz-server-side-encryption-aws-kms-key-id";
+
+/// A command with `--data`, and what it says.
+fn tenfour(up: &Up, arguments: &[&str]) -> Output {
+    let mut command = Command::new(program());
+    command.args(arguments).arg("--data").arg(&up.folder).stdin(Stdio::null());
+    command.output().expect("it runs")
+}
+
+fn said(output: &Output) -> String {
+    [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text)).concat()
+}
+
+/// The leases that hold garbage collection back, and whose they are.
+fn leases(up: &Up) -> BTreeMap<LeaseId, String> {
+    block_on(async {
+        let metadata = connect(&cluster_section_of(&up.folder).expect("its plan")).await.expect("metadata");
+        match metadata.cluster_query(ClusterQuery::Status).await.expect("an answer") {
+            ClusterAnswer::Status(status) => {
+                status.gateways().map(|(lease, name)| (lease, name.to_owned())).collect()
+            }
+            other => panic!("{other:?}"),
+        }
+    })
+}
+
+fn ask(port: u16, path: &str) -> std::io::Result<String> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+    stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").as_bytes())?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).map(|_| answer)
+}
+
+fn wait_until(what: &str, is_so: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !is_so() {
+        assert!(began.elapsed() < PATIENCE, "{what}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// One more gateway of the cluster, beside those of `up`, and the file that it has.
+struct Another<'a> {
+    up: &'a Up,
+    place: &'a TestFolder,
+}
+
+impl Another<'_> {
+    fn start(&self, change: impl FnOnce(&mut GatewayFile)) -> (Child, PathBuf) {
+        let mut file: GatewayFile =
+            config::read(&self.up.folder.join("gateway-1/config.toml")).expect("a gateway's file");
+        (file.name, file.counters) = (Some("another".to_owned()), None);
+        change(&mut file);
+        let [path, log] = ["another.toml", "another.log"].map(|name| self.place.path().join(name));
+        config::write_private(&path, &file).expect("its file");
+        let mut command = Command::new(program());
+        command.arg("gateway").arg("--config").arg(path).stdin(Stdio::null()).stdout(Stdio::null());
+        let stderr = std::fs::File::create(&log).expect("its log");
+        (command.stderr(stderr).spawn().expect("it starts"), log)
+    }
+
+    /// Starts one that cannot serve; what it says.
+    fn fail(&self, change: impl FnOnce(&mut GatewayFile)) -> String {
+        let (mut child, log) = self.start(change);
+        assert!(!child.wait().expect("it ends").success());
+        std::fs::read_to_string(log).expect("its log")
+    }
+}
+
+#[test]
+fn the_console_is_where_it_is_wanted_and_s3_does_not_depend_on_it() {
+    let place = TestFolder::new();
+    let ports = free_ports(2);
+    let up = Up::start(&place, 1, &["--nodes", "1", "--console-listen", &format!("127.0.0.1:{ports}")]);
+    let serves = |port, path: &str| ask(port, path).is_ok_and(|answer| answer.starts_with("HTTP/1.1 200"));
+    wait_until("the console is served", || serves(ports, "/-/console/"));
+    let status = tenfour(&up, &["status", "--json"]).stdout;
+    let status: serde_json::Value = serde_json::from_slice(&status).expect("JSON");
+    assert!(status["health"]["sentence"].as_str().is_some_and(|told| told.ends_with('.')), "{status:#}");
+
+    // Its file names the same console, whose port is taken.
+    let another = Another { up: &up, place: &place };
+    let (child, log) = another.start(|file| file.listen = ([127, 0, 0, 1], ports + 1).into());
+    let child = Process(child);
+    wait_until("it serves without a console", || serves(ports + 1, "/-/ready"));
+    let log = || std::fs::read_to_string(&log).expect("its log");
+    wait_until("it says so", || log().contains("the console is not served"));
+    drop(child);
+    up.stop();
+}
+
+#[test]
+fn gateways_turn_clients_away_in_order_and_leave_nothing_behind() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &["--nodes", "1"]);
+    let names = || leases(&up).into_values().collect::<Vec<_>>();
+    let (before, another) = (leases(&up), Another { up: &up, place: &place });
+
+    // The one that runs is disturbed by none of its own name, and its port is taken.
+    let log = another.fail(|file| file.name = Some("gateway-1".to_owned()));
+    assert!(log.contains("Another process has the port"), "{log}");
+    assert_eq!(leases(&up), before);
+    // This one finds out when it has its lease.
+    let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let port = free_ports(1);
+    let log = another.fail(|file| {
+        file.listen = ([127, 0, 0, 1], port).into();
+        file.rdma_listen = vec![format!("tcp:{}", taken.local_addr().expect("its address"))];
+    });
+    assert!(log.contains("is in use"), "{log}");
+    assert_eq!(names(), ["gateway-1"]);
+
+    let (child, _) = another.start(|file| {
+        file.listen = ([127, 0, 0, 1], port).into();
+        file.drain = Period(Duration::from_secs(3600));
+    });
+    let mut child = Process(child);
+    let says = |status: &str, path: &str| ask(port, path).is_ok_and(|answer| answer.starts_with(status));
+    wait_until("it is ready", || says("HTTP/1.1 200", "/-/ready"));
+    assert_eq!(names(), ["gateway-1", "another"]);
+    signal(&[child.0.id()], "-TERM");
+    wait_until("it is not", || says("HTTP/1.1 503", "/-/ready"));
+    assert!(says("HTTP/1.1 200", "/-/health") && says("HTTP/1.1 403", "/"), "it serves all the same");
+    signal(&[child.0.id()], "-TERM");
+    assert!(child.0.wait().expect("it ends").success());
+    assert_eq!(names(), ["gateway-1"], "its lease is given back");
+}
+
+#[test]
+fn lifecycle_rules_can_be_tried_within_seconds() {
+    let place = TestFolder::new();
+    let refused = Up::try_start(&place, 1, &["--nodes", "1", "--lifecycle-day", "0"], &[]).err();
+    assert!(refused.is_some_and(|text| text.contains("lifecycle_day = 0: it is 1s to 24h long")));
+    let up = Up::start(&place, 2, &["--nodes", "1", "--lifecycle-day", "2s"]);
+    block_on(async {
+        let (client, keys) = (up.client(0, "logs"), ["1", "2", "3", "4", "5", "6", "7", "8"]);
+        client.create_bucket().await.expect("a bucket");
+        for key in keys {
+            client.put(key, Pattern::new(1, 1)).await.expect("put");
+        }
+        let metadata = connect(&cluster_section_of(&up.folder).expect("its plan")).await.expect("metadata");
+        let command = async |command| {
+            metadata.cluster(command).await.expect("an answer").expect("it is done");
+        };
+        let config = metadata.refresh_config().await.expect("buckets");
+        let bucket = config.buckets.values().next().expect("the one");
+        let expiration = Some(Expiration { days: Some(1), ..Expiration::default() });
+        let rules = vec![Rule { id: "all".into(), is_enabled: true, expiration, ..Rule::default() }];
+        let text = Some(Lifecycle { rules, transition_minimum: None }.to_text());
+        let change = BucketChange::Document { name: DOCUMENT.to_owned(), text };
+        command(ClusterCommand::ChangeBucket { bucket: bucket.id, change }).await;
+        let began = Instant::now();
+        while !client.list("", None, None).await.expect("list").objects.is_empty() {
+            assert!(began.elapsed() < PATIENCE, "they expire");
+            command(ClusterCommand::SetTime { now_ms: now_ms() }).await;
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    });
+    let status = said(&tenfour(&up, &["status"]));
+    assert!(status.contains("lifecycle: round of 2") && status.contains("expired: objects 8 "), "{status}");
+}
+
+#[test]
+fn commands_say_what_to_do() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &["--nodes", "1"]);
+    let add = |arguments: &[&str]| tenfour(&up, &[&["admin", "user", "add"], arguments].concat());
+    assert!(add(&["alice"]).status.success());
+    let again = add(&["alice"]);
+    let text = said(&again);
+    assert!(
+        !again.status.success() && text.contains("rotate-secret") && text.contains("--access-key"),
+        "{text}"
+    );
+    assert!(add(&["alice", "--access-key", "ALICE-2"]).status.success(), "who chooses a key means it");
+
+    let bucket = |arguments: &[&str]| {
+        let output = tenfour(&up, &[&["admin", "bucket"], arguments].concat());
+        (output.status.success(), said(&output))
+    };
+    assert!(bucket(&["create", "photos"]).0 && bucket(&["create", "hers", "--owner", "ALICE-2"]).0);
+    let (made, text) = bucket(&["create", "photos"]);
+    assert!(!made && text.contains("there is a bucket photos already; it belongs to root"), "{text}");
+    let (made, text) = bucket(&["create", "other", "--owner", "nobody"]);
+    assert!(!made && text.contains("admin user list"), "{text}");
+    block_on(up.client(0, "photos").put("k", Pattern::new(1, 1))).expect("a client finds it");
+    let (removed, text) = bucket(&["remove", "photos"]);
+    assert!(!removed && text.contains("BucketNotEmpty"), "{text}");
+    block_on(up.client(0, "photos").delete("k")).expect("deleted");
+    let (_, listed) = bucket(&["list"]);
+    let owners: Vec<_> = listed.lines().filter_map(|line| line.split_whitespace().nth(1)).collect();
+    assert_eq!(owners, ["owner", "alice", "root"], "{listed}");
+    assert!(bucket(&["remove", "photos"]).0 && !bucket(&["list"]).1.contains("photos"));
+
+    let (reader, writer) = std::io::pipe().expect("a pipe");
+    drop(reader);
+    let mut status = Command::new(program());
+    status.arg("status").arg("--data").arg(&up.folder).stdin(Stdio::null()).stdout(writer);
+    let status = status.output().expect("it runs");
+    assert_eq!((status.status.code(), said(&status).as_str()), (Some(128 + libc::SIGPIPE), ""));
+
+    let [config, target] = ["meta-1/config.toml", "node-01/target"].map(|path| up.folder.join(path));
+    up.stop();
+    let restore = |more: &[&str]| {
+        let mut restore = Command::new(program());
+        restore.args(["admin", "restore-metadata", "--config"]).arg(&config).arg("--targets").arg(&target);
+        restore.args(more).output().expect("it runs")
+    };
+    let listed = restore(&["--list"]);
+    assert!(listed.status.success() && said(&listed).contains("backup"), "{}", said(&listed));
+    let refused = restore(&[]);
+    assert!(!refused.status.success() && said(&refused).contains("--into DIR"), "{}", said(&refused));
+}
+
+#[test]
+fn keys_are_managed_by_commands_and_a_wrong_master_key_is_told_of() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &["--nodes", "1"]);
+    let master = up.folder.join("master.key");
+    let secret = std::fs::read_to_string(&master).expect("the master key");
+    assert_eq!(master.metadata().expect("a file").permissions().mode() & 0o777, 0o600);
+    let gateway = up.pids("gateway")[0];
+    let dumped = std::fs::read_to_string(format!("/proc/{gateway}/coredump_filter")).expect("its filter");
+    assert_eq!(dumped.trim(), "00000010", "no memory is dumped");
+
+    let kms = |words: &[&str]| {
+        let output = tenfour(&up, &[&["admin", "kms"], words].concat());
+        (output.status.success(), said(&output))
+    };
+    let done = |words: &[&str]| {
+        let (is_done, said) = kms(words);
+        assert!(is_done, "{words:?}: {said}");
+        said
+    };
+    let refused = |words: &[&str], why: &str| {
+        let (is_done, said) = kms(words);
+        assert!(!is_done && said.contains(why), "{words:?}: {said}");
+    };
+    assert!(done(&["list"]).contains("no key yet"));
+    done(&["create", "orders", "--description", "of the shop"]);
+    refused(&["create", "orders"], "there is a key orders already");
+    refused(&["create", "a/b"], "cannot be the id of a key");
+    refused(&["rotate", "none"], "the key none does not exist");
+    let shop = up.client(0, "shop");
+    let by_key = [(SSE, "aws:kms"), (SSE_KEY, "arn:aws:kms:us-east-1:000000000000:key/orders")];
+    block_on(async {
+        shop.create_bucket().await.expect("a bucket");
+        shop.put("plain", Pattern::new(1, 9)).await.expect("stored");
+        shop.ask("PUT", Some("june"), &[], &by_key, "secret".to_owned()).await.expect("stored");
+        let rule =
+            format!("<SSEAlgorithm>aws:kms</SSEAlgorithm><KMSMasterKeyID>{}</KMSMasterKeyID>", by_key[1].1);
+        let rule = format!(
+            "<Rule><ApplyServerSideEncryptionByDefault>{rule}</ApplyServerSideEncryptionByDefault></Rule>"
+        );
+        let text = format!("<ServerSideEncryptionConfiguration>{rule}</ServerSideEncryptionConfiguration>");
+        shop.ask("PUT", None, &[("encryption", "")], &[], text).await.expect("a default");
+    });
+    // What a gateway makes of the object that the key encrypts.
+    let read = |client: &S3| match block_on(client.get_bytes("june", None)) {
+        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+        Err(error) => error.to_string(),
+    };
+    let usage = |words: &[&str]| {
+        let counted = tenfour(&up, &[&["admin", "kms", "usage", "--json"], words].concat());
+        serde_json::from_slice::<serde_json::Value>(&counted.stdout).expect("JSON")
+    };
+    let row = |encryption: &str, key: Option<&str>, noncurrent: u64, bytes: u64| {
+        serde_json::json!({
+            "bucket": "shop", "encryption": encryption, "key": key, "objects": 1, "noncurrent_versions": noncurrent, "bytes": bytes,
+        })
+    };
+    assert_eq!(
+        usage(&[]),
+        serde_json::json!([row("SSE-KMS", Some("orders"), 0, 6), row("none", None, 0, 9)])
+    );
+    block_on(async {
+        shop.enable_versioning().await.expect("versions");
+        // More than a page of a listing; a delete marker is no object.
+        let store = |_| shop.put("july", "x".to_owned());
+        for _ in 0..20 {
+            futures::future::try_join_all((0..51).map(store)).await.expect("stored");
+        }
+        shop.delete("july").await.expect("a marker");
+    });
+    let by_orders = serde_json::json!([row("SSE-KMS", Some("orders"), 1020, 1026)]);
+    assert_eq!(usage(&[by_key[1].1, "--bucket", "shop"]), by_orders);
+    let words = |line: &str| line.split_whitespace().take(5).eq(["shop", "SSE-KMS", "orders", "1", "1020"]);
+    assert!(done(&["usage"]).lines().any(words), "{}", done(&["usage"]));
+    assert!(done(&["usage", "other"]).contains("no object is encrypted by a key other"));
+    refused(&["usage", "--bucket", "none"], "there is no bucket none");
+    done(&["rotate", "orders"]);
+    assert_eq!(read(&shop), "secret", "what older key material wrapped");
+    done(&["disable", "orders"]);
+    refused(&["rotate", "orders"], "disabled");
+    assert!(read(&shop).contains("KMS.DisabledException"), "{}", read(&shop));
+    done(&["enable", "orders"]);
+    done(&["restrict", "orders"]);
+    assert!(done(&["list"]).contains("enabled, restricted"), "{}", done(&["list"]));
+    assert_eq!(read(&shop), "secret", "root may do everything");
+    done(&["unrestrict", "orders"]);
+    let listed = done(&["list"]);
+    assert!(listed.lines().any(|line| line.contains("orders") && line.contains("shop  ")), "{listed}");
+    refused(&["delete", "orders", "--confirm", "order"], "nothing was changed");
+    refused(&["delete", "orders"], "unreadable for good");
+    done(&["delete", "orders", "--confirm", "orders", "--wait", "1h"]);
+    refused(&["enable", "orders"], "cancel-deletion");
+    assert!(done(&["list"]).contains("gone in "), "{}", done(&["list"]));
+    done(&["cancel-deletion", "orders"]);
+    refused(&["cancel-deletion", "orders"], "not about to be deleted");
+    assert!(read(&shop).contains("KMS.DisabledException"), "{}", read(&shop));
+    done(&["enable", "orders"]);
+    assert!(done(&["status"]).contains("key orders: can be opened"));
+
+    let status = || said(&tenfour(&up, &["status"]));
+    assert!(status().contains("encryption keys: 1, sealed by the master key"), "{}", status());
+    assert!(!status().contains("another master key"), "{}", status());
+    let other = place.path().join("other.key");
+    std::fs::write(&other, "5e".repeat(32)).expect("written");
+    let first: GatewayFile =
+        config::read(&up.folder.join("gateway-1/config.toml")).expect("a gateway's file");
+    let counters = first.counters.expect("its socket").with_file_name("another.counters");
+    let port = free_ports(1);
+    let (child, log) = Another { up: &up, place: &place }.start(|file| {
+        file.listen = ([127, 0, 0, 1], port).into();
+        (file.master_key_file, file.counters) = (Some(other.clone()), Some(counters));
+    });
+    let _child = Process(child);
+    wait_until("it is told of", || status().contains("gateways with another master key: 1"));
+    let log = std::fs::read_to_string(log).expect("its log");
+    assert!(log.contains("ANOTHER MASTER KEY"), "{log}");
+    let Credentials { access_key, secret_key } = &up.credentials;
+    let endpoint = format!("http://127.0.0.1:{port}");
+    let others = S3::new(&endpoint, "us-east-1", "shop", access_key, secret_key).expect("a client");
+    assert!(read(&others).contains("does not have the master key"), "{}", read(&others));
+    assert_eq!(block_on(others.get_bytes("plain", None)).expect("it needs no key").len(), 9);
+
+    // Another master key: both at hand, then the new one alone.
+    let both = format!("{secret}\n{}\n", "5e".repeat(32));
+    std::fs::write(&other, both).expect("written");
+    let other = other.to_str().expect("a path");
+    refused(&["status", "--master-key-file", "/nowhere/key"], "/nowhere/key");
+    done(&["reseal", "--master-key-file", other]);
+    refused(&["status"], "does not have the master key");
+    assert_eq!(read(&others), "secret");
+    assert!(read(&shop).contains("does not have the master key"), "{}", read(&shop));
+    assert!(!status().contains(secret.trim()) && !up.log("gateway-1").contains(secret.trim()));
+    up.stop();
+}
+
+#[test]
+fn retentions_and_lifecycle_days_end_on_time() {
+    let Some(python) = crate::common::python_tool("python") else { return };
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &["--nodes", "1", "--lifecycle-day", "1s"]);
+    let mut script = Command::new(python);
+    script.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster_time.py"));
+    script.args([&up.endpoints[0], &up.credentials.access_key, &up.credentials.secret_key]);
+    let output = script.output().expect("python runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    up.stop();
+}

@@ -1,0 +1,217 @@
+//! Groups of the metadata are split, and move to another replica, while clients write, read and list, and while whoever leads them is killed.
+
+use crate::common::{Process, TestFolder, Up, block_on, free_ports, program, signal};
+use std::fs::File;
+use std::net::SocketAddr;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+use tenfour_client::{Pattern, S3};
+use tenfour_daemon::config::{self, MetaFile};
+
+const PATIENCE: Duration = Duration::from_secs(180);
+/// What a client does by itself: tries again, for so long.
+const RETRIED_FOR: Duration = Duration::from_secs(60);
+
+fn tenfour(up: &Up, arguments: &[&str]) -> (bool, String) {
+    let output = Command::new(program()).args(arguments).arg("--data").arg(&up.folder).output();
+    let output = output.expect("the command");
+    let text = [output.stdout, output.stderr].concat();
+    (output.status.success(), String::from_utf8_lossy(&text).into_owned())
+}
+
+fn status(up: &Up) -> serde_json::Value {
+    let began = Instant::now();
+    loop {
+        // Without a leader there may be none for a moment.
+        match tenfour(up, &["status", "--json"]) {
+            (true, text) => return serde_json::from_str(&text).expect("JSON"),
+            (false, why) => assert!(began.elapsed() < PATIENCE, "{why}"),
+        }
+    }
+}
+
+fn pattern(number: u64) -> Pattern {
+    // Small ones share stripes, also with objects of the other half.
+    Pattern::new(number, [300, 20_000, 700_000][number as usize % 3] + number)
+}
+
+/// Ends a load, also when a test fails: its thread would be waited for.
+struct Ended(Arc<AtomicBool>);
+
+impl Drop for Ended {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Writes and reads until it is told to stop; how many objects there are.
+async fn load(clients: Vec<S3>, stop: Arc<AtomicBool>) -> u64 {
+    let mut number = 0;
+    while !stop.load(Ordering::Relaxed) {
+        let (key, begun) = (format!("object-{number:05}"), Instant::now());
+        for turn in 0.. {
+            let client = &clients[turn % clients.len()];
+            let done = async {
+                client.put(&key, pattern(number)).await?;
+                client.get_compare(&key, &pattern(number)).await
+            };
+            let Err(error) = done.await else { break };
+            assert!(begun.elapsed() < RETRIED_FOR, "{key}, after {turn} retries: {error}");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        number += 1;
+    }
+    number
+}
+
+/// Kills the replica that leads a group, if one does. It is started again by itself.
+fn kill_leader(up: &Up, group: u64) -> bool {
+    let status = status(up);
+    let groups = status["metadata_groups"].as_array().expect("groups");
+    let leader = groups.iter().find(|known| known["group_id"] == group).map(|known| &known["leader_id"]);
+    let Some(leader) = leader.and_then(serde_json::Value::as_u64) else { return false };
+    let pids = up.pids_of(&format!("meta-{leader}"));
+    if !pids.is_empty() {
+        signal(&pids, "-KILL");
+    }
+    !pids.is_empty()
+}
+
+/// Every object is listed, once, and is what was written.
+fn check(client: &S3, objects: u64) {
+    block_on(async {
+        let (mut listed, mut after) = (Vec::new(), None);
+        loop {
+            let page = client.list("", None, after.as_deref()).await.expect("a page");
+            listed.extend(page.objects.into_iter().map(|(key, _)| key));
+            match page.next {
+                Some(next) => after = Some(next),
+                None => break,
+            }
+        }
+        let expected: Vec<String> = (0..objects).map(|number| format!("object-{number:05}")).collect();
+        assert_eq!(listed, expected);
+        for number in 0..objects {
+            client.get_compare(&expected[number as usize], &pattern(number)).await.expect("its object");
+        }
+    });
+}
+
+/// Starts a replica that has only the groups that move to it.
+fn start_host(place: &TestFolder, up: &Up) -> Process {
+    let listen = SocketAddr::from(([127, 0, 0, 1], free_ports(1)));
+    let mut file: MetaFile = config::read(&up.folder.join("meta-2/config.toml")).expect("a replica's file");
+    (file.id, file.listen, file.folder) = (9, listen.into(), place.path().join("meta-9"));
+    file.peers.insert("9".to_owned(), listen.into());
+    // An empty folder is that of a new replica.
+    file.replace_lost = false;
+    let config_file = place.path().join("meta-9.toml");
+    config::write_private(&config_file, &file).expect("the new replica's file");
+    let log = File::create(place.path().join("meta-9.log")).expect("its log");
+    let mut new = Command::new(program());
+    new.arg("meta").arg("--config").arg(&config_file).stdout(log.try_clone().expect("its log")).stderr(log);
+    let new = Process(new.spawn().expect("it starts"));
+    let began = Instant::now();
+    while let (false, why) = tenfour(up, &["admin", "replica", "add", "--learner", &listen.to_string()]) {
+        assert!(began.elapsed() < PATIENCE, "{why}");
+    }
+    new
+}
+
+#[test]
+fn a_metadata_group_moves_to_another_replica_while_its_leaders_are_killed() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 2, &[]);
+    let _host = start_host(&place, &up);
+    let moves = |arguments: &[&str]| tenfour(&up, &[&["admin", "move-group"], arguments].concat());
+    let (_, shown) = moves(&["--spread", "off"]);
+    assert!(shown.contains("1, 2, 3") && shown.contains("no group moves by itself"), "{shown}");
+    let (is_begun, refused) = moves(&["1", "--from", "1", "--to", "7"]);
+    assert!(!is_begun && refused.contains("there is no replica 7"), "{refused}");
+
+    let stop = Arc::new(AtomicBool::new(false));
+    let clients = vec![up.client(0, "moved"), up.client(1, "moved")];
+    block_on(async { clients[0].create_bucket().await.expect("bucket") });
+    let objects = std::thread::scope(|scope| {
+        let (its, ended) = (Arc::clone(&stop), Ended(stop));
+        let writing = scope.spawn(move || block_on(load(clients, its)));
+        std::thread::sleep(Duration::from_secs(2));
+        // There, and back to where it was.
+        for (from, to) in [("1", "9"), ("9", "1")] {
+            let (is_begun, text) = moves(&["1", "--from", from, "--to", to]);
+            assert!(is_begun, "{text}");
+            let (began, mut killed) = (Instant::now(), 0);
+            loop {
+                let current = status(&up)["metadata_move"].clone();
+                if current.is_null() {
+                    break;
+                }
+                assert!(began.elapsed() < PATIENCE, "{current:#}");
+                killed += u64::from(killed < 3 && kill_leader(&up, 1));
+                std::thread::sleep(Duration::from_millis(300));
+            }
+            let (_, shown) = moves(&[]);
+            let expected = if to == "9" { "2, 3, 9" } else { "1, 2, 3" };
+            let row = shown.lines().find(|line| line.trim_start().starts_with("1 "));
+            assert!(row.is_some_and(|row| row.contains(expected)), "{shown}");
+        }
+        std::thread::sleep(Duration::from_secs(1));
+        drop(ended);
+        writing.join().expect("no failure after retries")
+    });
+    assert!(objects > 20, "{objects}");
+    check(&up.client(1, "moved"), objects);
+    let (is_whole, verified) = tenfour(&up, &["admin", "verify"]);
+    assert!(is_whole, "{verified}");
+    up.stop();
+}
+
+#[test]
+fn a_metadata_group_splits_while_its_leaders_are_killed() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 2, &[]);
+    let (_, shown) = tenfour(&up, &["admin", "split-group"]);
+    assert!(
+        shown.contains("key slots") && shown.contains("more than 20000000 objects is split by itself"),
+        "{shown}"
+    );
+    let (_, plan) = tenfour(&up, &["admin", "split-group", "1"]);
+    assert!(plan.contains("To begin, add --yes"), "{plan}");
+    let (is_done, refused) = tenfour(&up, &["admin", "split-group", "9", "--yes"]);
+    assert!(!is_done && refused.contains("there is no metadata group 9"), "{refused}");
+
+    let stop = Arc::new(AtomicBool::new(false));
+    let clients = vec![up.client(0, "split"), up.client(1, "split")];
+    block_on(async { clients[0].create_bucket().await.expect("bucket") });
+    let objects = std::thread::scope(|scope| {
+        let (its, ended) = (Arc::clone(&stop), Ended(stop));
+        let writing = scope.spawn(move || block_on(load(clients, its)));
+        std::thread::sleep(Duration::from_secs(2));
+        for (group, kills) in [(1, 3), (2, 0)] {
+            let (is_begun, text) = tenfour(&up, &["admin", "split-group", &group.to_string(), "--yes"]);
+            assert!(is_begun, "{text}");
+            let (began, mut killed) = (Instant::now(), 0);
+            loop {
+                let split = status(&up)["metadata_split"]["current"].clone();
+                if split.is_null() {
+                    break;
+                }
+                assert!(began.elapsed() < PATIENCE, "{split:#}");
+                killed += u64::from(killed < kills && kill_leader(&up, group));
+                std::thread::sleep(Duration::from_millis(300));
+            }
+        }
+        std::thread::sleep(Duration::from_secs(1));
+        drop(ended);
+        writing.join().expect("no failure after retries")
+    });
+    assert_eq!(status(&up)["metadata_groups"].as_array().expect("groups").len(), 5);
+    assert!(objects > 20, "{objects}");
+
+    check(&up.client(1, "split"), objects);
+    let (is_whole, verified) = tenfour(&up, &["admin", "verify"]);
+    assert!(is_whole, "{verified}");
+    up.stop();
+}

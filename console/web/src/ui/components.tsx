@@ -1,0 +1,208 @@
+// Small components shared by all pages.
+import type { ComponentChildren } from "preact";
+import { useEffect, useId, useRef } from "preact/hooks";
+import { errorMessage } from "../lib/errors.ts";
+import { Store, useStore } from "../lib/store.ts";
+import type { Pages } from "./load.ts";
+
+type Children = { children?: ComponentChildren };
+
+/** The current confirmation message, which is also announced to screen readers. */
+const toast = new Store<{ text: string; number: number } | undefined>(undefined);
+let toastCount = 0;
+
+export function showToast(text: string): void {
+  const number = ++toastCount;
+  toast.value = { text, number };
+  setTimeout(() => {
+    if (toast.value?.number === number) toast.value = undefined;
+  }, 8000);
+}
+
+export function Toast() {
+  const current = useStore(toast);
+  return (
+    <div class="toast" role="status">
+      {current && <p key={current.number}>{current.text}</p>}
+    </div>
+  );
+}
+
+/** The page's heading. Takes the focus on mount, so that screen readers start there. */
+export function Heading({ children }: Children) {
+  const ref = useRef<HTMLHeadingElement>(null);
+  useEffect(() => {
+    ref.current?.focus({ preventScroll: true });
+  }, []);
+  return (
+    <h1 ref={ref} tabIndex={-1}>
+      {children}
+    </h1>
+  );
+}
+
+export function ErrorNotice({ error, retry }: { error: unknown; retry?: () => void }) {
+  if (!error) return null;
+  return (
+    <div class="notice error" role="alert">
+      <p>{errorMessage(error)}</p>
+      {retry && (
+        <button type="button" onClick={retry}>
+          Try again
+        </button>
+      )}
+    </div>
+  );
+}
+
+export function Loading({ what = "Loading" }: { what?: string }) {
+  return (
+    <p class="muted waiting" role="status">
+      {what}…
+    </p>
+  );
+}
+
+type Kind = "ok" | "warning" | "critical" | "plain";
+const ICONS: Record<Kind, string> = { ok: "✓", warning: "!", critical: "✕", plain: "·" };
+
+/** An icon and a label, so that the status does not depend on colour alone. */
+export function Status({ kind, children }: Children & { kind: Kind }) {
+  return (
+    <span class={`state ${kind}`}>
+      <span class="icon" aria-hidden="true">
+        {ICONS[kind]}
+      </span>
+      {children}
+    </span>
+  );
+}
+
+export function UsageBar({ percent, label }: { percent: number; label: string }) {
+  const width = Math.min(100, Math.max(0, percent));
+  const kind = width >= 90 ? "critical" : width >= 80 ? "warning" : "";
+  return (
+    <span class={`usage-bar ${kind}`} role="img" aria-label={label} title={label}>
+      <span style={{ width: `${width}%` }} />
+    </span>
+  );
+}
+
+interface FieldProps {
+  label: string;
+  value: string;
+  onInput: (value: string) => void;
+  hint?: ComponentChildren;
+  type?: "text" | "password" | "search";
+  name?: string;
+  autocomplete?: string;
+  placeholder?: string;
+  required?: boolean;
+  autofocus?: boolean;
+  /** If set, renders a textarea with this many rows. */
+  rows?: number;
+  pattern?: string;
+  list?: string[];
+}
+
+export function Field({ label, value, onInput, hint, rows, list, autofocus, ...rest }: FieldProps) {
+  const id = useId();
+  const ref = useRef<HTMLInputElement>(null);
+  useEffect(() => {
+    if (autofocus) ref.current?.focus();
+  }, [autofocus]);
+  // Untyped, because Preact's attribute types depend on the input's `type`, which varies here.
+  const common: Record<string, unknown> = { id, value, autocapitalize: "off", autocorrect: "off", spellcheck: false };
+  if (hint) common["aria-describedby"] = `${id}-hint`;
+  if (list?.length) common.list = `${id}-list`;
+  if (!rows) Object.assign(common, rest);
+  return (
+    <div class="field">
+      <label for={id}>{label}</label>
+      {rows ? (
+        <textarea rows={rows} onInput={(event) => onInput(event.currentTarget.value)} {...common} />
+      ) : (
+        <input ref={ref} onInput={(event) => onInput(event.currentTarget.value)} {...common} />
+      )}
+      {hint && (
+        <p class="hint" id={`${id}-hint`}>
+          {hint}
+        </p>
+      )}
+      {list && list.length > 0 && (
+        <datalist id={`${id}-list`}>
+          {list.map((option) => (
+            <option key={option} value={option} />
+          ))}
+        </datalist>
+      )}
+    </div>
+  );
+}
+
+interface SelectProps {
+  label: string;
+  value: string;
+  /** Pairs of value and label. */
+  options: [string, string][];
+  onChange: (value: string) => void;
+}
+
+export function Select({ label, value, options, onChange }: SelectProps) {
+  const id = useId();
+  return (
+    <div class="field">
+      <label for={id}>{label}</label>
+      <select id={id} value={value} onChange={(event) => onChange(event.currentTarget.value)}>
+        {options.map(([option, text]) => (
+          <option key={option} value={option}>
+            {text}
+          </option>
+        ))}
+      </select>
+    </div>
+  );
+}
+
+export function Pager({ pages, size, what }: { pages: Pages<unknown>; size: number; what: string }) {
+  if (!pages.next && !pages.previous) return null;
+  const first = pages.page * size + 1;
+  return (
+    <nav class="pager" aria-label={`Pages of ${what}`}>
+      <button type="button" onClick={pages.previous} disabled={!pages.previous}>
+        Previous
+      </button>
+      <span>
+        {first.toLocaleString("en-US")} to {(first + pages.items.length - 1).toLocaleString("en-US")}
+      </span>
+      <button type="button" onClick={pages.next} disabled={!pages.next}>
+        Next
+      </button>
+    </nav>
+  );
+}
+
+/** A read-only field with a copy button. Falls back to `execCommand`, since the Clipboard API needs a secure origin. */
+export function CopyField({ label, text, rows }: { label: string; text: string; rows?: number }) {
+  const id = useId();
+  const ref = useRef<HTMLTextAreaElement & HTMLInputElement>(null);
+  const copy = async () => {
+    ref.current?.select();
+    const isCopied = await (navigator.clipboard?.writeText(text).then(() => true) ?? Promise.resolve(false)).catch(
+      () => false,
+    );
+    showToast(isCopied || document.execCommand("copy") ? "Copied." : "Press Ctrl+C to copy the selected text.");
+  };
+  const common = { id, ref: ref, readOnly: true, value: text };
+  return (
+    <div class="field">
+      <label for={id}>{label}</label>
+      <div class="copy-field">
+        {rows ? <textarea rows={rows} {...common} /> : <input {...common} />}
+        <button type="button" onClick={copy}>
+          Copy
+        </button>
+      </div>
+    </div>
+  );
+}
