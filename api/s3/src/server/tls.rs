@@ -142,8 +142,6 @@ pub async fn secured(stream: TcpStream, tls: Option<Arc<Tls>>) -> io::Result<Str
     })
 }
 
-/// The one that a C compiler builds in seconds. What it lacks is key exchange that withstands quantum computers.
-#[expect(deprecated, reason = "for that lack only")]
 fn cryptography() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }

@@ -11,7 +11,7 @@ use tenfour_kms::{Asked, KeysConfig};
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_ops::encryption::{Encrypting, Sought, unlock};
 use tenfour_ops::requester::{Requester, Wants};
-use tenfour_ops::transfer::{Destination, OpenBucket, Sink as _, Wanted};
+use tenfour_ops::transfer::{Destination, OpenBucket, Wanted};
 use tenfour_rdma::Provider;
 use tenfour_types::{BucketName, Headers, ObjectKey};
 use tokio::time::timeout;

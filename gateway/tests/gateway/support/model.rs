@@ -198,10 +198,7 @@ impl Model {
         Ok(Stored { version, version_id: None, summary, modified_ms, transports: Transports::default() })
     }
 
-    fn apply<F>(&self, bucket: &OpenBucket, command: &MakeCommand<'_>) -> Result<IndexDone, OpError>
-    where
-        F: Fn(&OpenBucket, CommandId) -> IndexCommand,
-    {
+    fn apply(&self, bucket: &OpenBucket, command: &MakeCommand<'_>) -> Result<IndexDone, OpError> {
         let mut state = self.state.lock();
         let id = state.next();
         match command(bucket, id) {
