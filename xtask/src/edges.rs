@@ -36,9 +36,9 @@ const MAY_KNOW: &[(&str, &str)] = &[
     ("doctor", "types rdma metadata-client report node daemon"),
     ("bench", "types access encryption erasure rdma metadata-client outbound kms gpu placement metadata report ops gateway client daemon"),
     ("cli", "types access encryption erasure rdma metadata-client outbound kms gpu placement metadata report node ops gateway api-rdma s3 admin client daemon doctor bench"),
-    ("chaos", "types erasure placement rdma metadata-client metadata node ops gateway client daemon bench"),
+    ("chaos", "types erasure placement rdma metadata-client metadata report node ops gateway client daemon bench"),
     ("sim-kernel", ""),
-    ("sim", "types metadata-client metadata client daemon chaos sim-kernel"),
+    ("sim", "types metadata-client metadata report client daemon chaos sim-kernel"),
     ("xtask", ""),
 ];
 

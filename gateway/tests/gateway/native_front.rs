@@ -365,7 +365,7 @@ async fn random_keys_open_nothing() {
     random_keys(&BOTH, 500).await;
 }
 
-/// A hundred thousand on each provider take minutes: `cargo test -p tenfour-gateway --test native_front -- --ignored hundred`.
+/// A hundred thousand on each provider take minutes: `cargo test -p tenfour-gateway --test gateway -- --ignored hundred`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes minutes"]
 async fn a_hundred_thousand_random_keys_open_nothing() {
