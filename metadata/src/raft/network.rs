@@ -591,7 +591,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let shared = shared(folder.path());
         *shared.vote.lock() = Some(Vote::new(2, 3));
-        let mut client = Client::new(2, Err("nowhere".to_owned()), shared);
+        let mut client = Client::new(2, Err(InvalidAddress("nowhere".to_owned())), shared);
         let mut sent = async |vote| {
             let rpc =
                 AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
