@@ -73,7 +73,7 @@ impl<'a> Unchanged<'a> {
     }
 
     /// Whether it was refused for that when it was decided last.
-    pub fn has_changed(&self) -> bool {
+    pub(crate) fn has_changed(&self) -> bool {
         self.has_changed.load(Ordering::Relaxed)
     }
 }

@@ -1,8 +1,8 @@
-//! The bodies of requests. An object's bytes are read off the socket straight into the pipeline's buffers ([`payload`]); what the S3 library reads
+//! The bodies of requests. An object's bytes are read off the socket straight into the pipeline's buffers (`payload`); what the S3 library reads
 //! itself, XML and forms, is received whole before that ([`buffered`]).
 
 pub mod buffered;
-pub mod chunk_signer;
+pub(crate) mod chunk_signer;
 pub(crate) mod chunked;
 pub mod expected;
 pub(crate) mod form_file;
