@@ -4,7 +4,7 @@
 use super::tokens;
 use crate::config::{self, MetaFile, Shared};
 use crate::files::{OfPath, folder_of};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -65,9 +65,7 @@ fn give(path: &Path, file: &MetaFile, joiner: &Joiner) -> Result<Vec<u8>> {
     if request.roles.is_empty() {
         request.roles.push("node".to_owned());
     }
-    if let Err(why) = tokens::check(&joiner.config, joiner.token, &request.roles, now_ms()) {
-        bail!("{why}");
-    }
+    tokens::check(&joiner.config, joiner.token, &request.roles, now_ms())?;
     let runs_gateway = request.roles.iter().any(|role| role == "gateway");
     let master_key = shared.as_ref().and_then(Shared::master_key_file).filter(|_| runs_gateway);
     let text = if shared.is_some() { fs::read_to_string(path).of(path)? } else { for_all(file)? };

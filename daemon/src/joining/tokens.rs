@@ -35,17 +35,32 @@ pub fn document(id: u64, token: Option<&Token>) -> Result<(String, Option<String
     Ok((format!("{TOKEN}{id:016x}"), token.map(serde_json::to_string).transpose()?))
 }
 
+const REMEDY: &str = "make another one with `tenfour admin token create`";
+
+/// Why a token does not admit a machine.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidToken {
+    /// The cluster has no such token.
+    #[error("the token was revoked, or expired long ago: {}", REMEDY)]
+    Unknown,
+    /// It expired at this time, in milliseconds since 1970.
+    #[error("the token expired {} ago: {}", age(*.0), REMEDY)]
+    Expired(u64),
+    /// The requested role is not among the token's roles.
+    #[error("the token is for {}, not for {}: {}", .1.join(", "), .0, REMEDY)]
+    Role(String, Vec<String>),
+}
+
 /// Whether a machine may join by a token and run this, and why not.
-pub fn check(config: &Config, id: u64, roles: &[String], now_ms: u64) -> Result<(), String> {
-    let another = "make another one with `tenfour admin token create`";
+pub fn check(config: &Config, id: u64, roles: &[String], now_ms: u64) -> Result<(), InvalidToken> {
     let Some(token) = all(config).remove(&id) else {
-        return Err(format!("the token was revoked, or expired long ago: {another}"));
+        return Err(InvalidToken::Unknown);
     };
     if token.until_ms <= now_ms {
-        return Err(format!("the token expired {} ago: {another}", age(token.until_ms)));
+        return Err(InvalidToken::Expired(token.until_ms));
     }
     match roles.iter().find(|role| !token.roles.contains(role)) {
-        Some(role) => Err(format!("the token is for {}, not for {role}: {another}", token.roles.join(", "))),
+        Some(role) => Err(InvalidToken::Role(role.clone(), token.roles)),
         None => Ok(()),
     }
 }
@@ -70,7 +85,7 @@ mod tests {
         for (id, role, now, why) in
             [(8, "node", 0, "revoked"), (7, "node", 1000, "expired"), (7, "gateway", 0, "not for gateway")]
         {
-            assert!(check(id, role, now).unwrap_err().contains(why), "{why}");
+            assert!(check(id, role, now).unwrap_err().to_string().contains(why), "{why}");
         }
     }
 }

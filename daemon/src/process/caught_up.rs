@@ -1,6 +1,6 @@
 //! Decides whether a metadata replica has caught up with the leaders of its groups.
 
-use super::readiness::Readiness;
+use super::readiness::{NotReady, Readiness};
 use std::convert::Infallible;
 use std::time::Duration;
 use tenfour_metadata::restore::answering;
@@ -17,7 +17,7 @@ pub(super) async fn monitor(config: &MetadataConfig, own: &HostPort, readiness: 
         let status = answering(config).await;
         readiness.set(match &status {
             Some(status) => check(status, previous.as_ref().unwrap_or(status), own),
-            None => Err("no metadata replica responds".to_owned()),
+            None => Err(NotReady::NoReplicas),
         });
         previous = status;
         sleep(POLL_INTERVAL.scaled()).await;
@@ -25,9 +25,9 @@ pub(super) async fn monitor(config: &MetadataConfig, own: &HostPort, readiness: 
 }
 
 /// Under load a follower is always a few entries behind, so it only has to have applied what its leader had at the `previous` poll.
-fn check(status: &MetadataStatus, previous: &MetadataStatus, own: &HostPort) -> Result<(), String> {
+fn check(status: &MetadataStatus, previous: &MetadataStatus, own: &HostPort) -> Result<(), NotReady> {
     let found = status.replicas.iter().find(|(address, _)| address == own);
-    let (_, replica) = found.ok_or_else(|| format!("this replica does not respond at {own}"))?;
+    let (_, replica) = found.ok_or_else(|| NotReady::NotResponding(own.clone()))?;
     let id = replica.replica;
     let responds = |voter: &u64| status.replicas.iter().any(|(_, other)| other.replica == *voter);
     for leader_view in status.groups() {
@@ -36,20 +36,18 @@ fn check(status: &MetadataStatus, previous: &MetadataStatus, own: &HostPort) -> 
         // Groups may live on other replicas. But a silent voter may be the lost store that this replica is about to replace.
         if !voters.contains(&id) && (!voters.iter().all(responds) || (!is_member && *group == MetaGroupId(0)))
         {
-            return Err(format!("this replica does not vote in metadata group {} yet", group.0));
+            return Err(NotReady::NotVoter(group.0));
         }
         if !is_member {
             continue;
         }
-        let leader =
-            status.leader(*group).ok_or_else(|| format!("metadata group {} has no leader", group.0))?;
+        let leader = status.leader(*group).ok_or(NotReady::NoLeader(group.0))?;
         let own_view = replica.groups.iter().find(|view| view.group == *group && view.leader == Some(leader));
-        let own_view =
-            own_view.ok_or_else(|| format!("not following the leader of metadata group {}", group.0))?;
+        let own_view = own_view.ok_or(NotReady::NotFollowing(group.0))?;
         let earlier = previous.leader(*group).and_then(|_| previous.group(*group)).unwrap_or(leader_view);
         if own_view.applied_index < earlier.applied_index.min(leader_view.applied_index) {
             let behind = leader_view.applied_index - own_view.applied_index;
-            return Err(format!("{behind} entries behind in metadata group {}", group.0));
+            return Err(NotReady::Behind { group: group.0, entries: behind });
         }
     }
     Ok(())

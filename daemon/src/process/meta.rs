@@ -1,6 +1,6 @@
 //! `tenfour meta`: one replica of the metadata service.
 
-use super::readiness::Readiness;
+use super::readiness::{NotReady, Readiness};
 use super::{
     ProcessArguments, allow_descriptors, announce_ready, caught_up, logging, replicas, shutdown_signal,
 };
@@ -87,7 +87,7 @@ async fn run_replica(
         never = replicas::note_of(&server, &path, &file.cluster.id) => match never {},
         never = caught_up::monitor(&peers, own, readiness), if file.ready_listen.is_some() => match never {},
     };
-    readiness.set(Err("stopping".to_owned()));
+    readiness.set(Err(NotReady::Stopping));
     server.shutdown().await;
     fatal.map_or(Ok(()), |reason| bail!("the replica must be started again: {reason}"))
 }

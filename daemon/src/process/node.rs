@@ -2,7 +2,7 @@
 
 use super::departed::{Removed, was_removed};
 use super::duplicate_id::refuse_copied;
-use super::readiness::Readiness;
+use super::readiness::{NotReady, Readiness};
 use super::registration::Registration;
 use super::targets::{ConfiguredTarget, configured_targets};
 use super::unconfigured_targets::{UnconfiguredTargets, kept};
@@ -54,7 +54,7 @@ async fn run_node(
     mut file: NodeFile,
     readiness: &Readiness,
 ) -> Result<()> {
-    readiness.set(Err("waiting for the metadata service".to_owned()));
+    readiness.set(Err(NotReady::WaitingForMetadata));
     logging::follow(&arguments, &file)?;
     file.cluster.add_known_replicas(&path);
     file.cluster.set_for_process();
@@ -90,8 +90,8 @@ async fn run_node(
                 Ended::TakenOut | Ended::DiskCame => continue,
             }
         }
-        tracing::error!("{}", taken_out(id));
-        readiness.set(Err(taken_out(id)));
+        tracing::error!("{}", NotReady::TakenOut(id.0));
+        readiness.set(Err(NotReady::TakenOut(id.0)));
         announce_ready();
         tokio::select! {
             asked = ending.as_mut() => return asked,
@@ -116,7 +116,7 @@ async fn serve(
     readiness: &Readiness,
     mut asked: Pin<&mut impl Future<Output = Result<()>>>,
 ) -> Result<Ended> {
-    readiness.set(Err("opening the disks".to_owned()));
+    readiness.set(Err(NotReady::OpeningDisks));
     let started = tokio::select! {
         asked = asked.as_mut() => return asked.map(|()| Ended::Shutdown),
         started = start(file, metadata, map) => started?,
@@ -135,7 +135,7 @@ async fn serve(
         asked = asked => asked.map(|()| Ended::Shutdown),
         ended = beat(metadata, file, &mut member, &work, readiness) => ended,
     };
-    readiness.set(Err("stopping".to_owned()));
+    readiness.set(Err(NotReady::Stopping));
     drop((work, backups, topology));
     member.node.shutdown().await;
     outcome
@@ -228,17 +228,17 @@ struct BackgroundTasks {
 }
 
 /// Whether the node has opened its disks, and fetched the shards that were stored elsewhere while it was away.
-fn check_caught_up(node: &Node, repair: &Repair, map: &ClusterMap, id: NodeId) -> Result<(), String> {
+fn check_caught_up(node: &Node, repair: &Repair, map: &ClusterMap, id: NodeId) -> Result<(), NotReady> {
     if let Some(disk) = node.disks_out().into_iter().find(|disk| disk.is_late) {
-        return Err(format!("disk {}: {}", disk.folder, disk.why));
+        return Err(NotReady::DiskLate { path: disk.folder, reason: disk.why });
     }
     if map.nodes.get(&id).is_none_or(|node| node.state != NodeState::Up) {
-        return Err("the cluster map does not show this node as up".to_owned());
+        return Err(NotReady::NotUp);
     }
     match node.targets().iter().filter(|target| target.healthy).count() {
-        0 => Err("no disk is in service".to_owned()),
+        0 => Err(NotReady::NoDisks),
         healthy if repair.targets_checked() < healthy => {
-            Err(format!("repair is running, {} shards left", repair.progress().shards_left))
+            Err(NotReady::Repairing { shards_left: repair.progress().shards_left })
         }
         _ => Ok(()),
     }
@@ -253,14 +253,6 @@ async fn until_out(metadata: &Metadata, id: NodeId, out: bool) {
     while is_out(&metadata.map(), id) != out {
         sleep(OUT_LOOK.scaled()).await;
     }
-}
-
-fn taken_out(id: NodeId) -> String {
-    format!(
-        "node {0} was taken out of the cluster, and its shards are rebuilt elsewhere: it serves nobody, and waits; \
-         to bring it back, run `tenfour admin node return {0}`, else stop it",
-        id.0
-    )
 }
 
 fn node_config(

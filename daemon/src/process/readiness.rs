@@ -10,15 +10,53 @@ use tenfour_types::HostPort;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
+/// Why a node or a metadata replica is not ready.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NotReady {
+    #[error("starting")]
+    Starting,
+    #[error("stopping")]
+    Stopping,
+    #[error("waiting for the metadata service")]
+    WaitingForMetadata,
+    #[error("opening the disks")]
+    OpeningDisks,
+    #[error("the cluster map does not show this node as up")]
+    NotUp,
+    #[error("no disk is in service")]
+    NoDisks,
+    #[error(
+        "node {0} was taken out of the cluster, and its shards are rebuilt elsewhere: it serves nobody, and waits; \
+         to bring it back, run `tenfour admin node return {0}`, else stop it"
+    )]
+    TakenOut(u32),
+    #[error("disk {path}: {reason}")]
+    DiskLate { path: String, reason: String },
+    #[error("repair is running, {shards_left} shards left")]
+    Repairing { shards_left: u64 },
+    #[error("no metadata replica responds")]
+    NoReplicas,
+    #[error("this replica does not respond at {0}")]
+    NotResponding(HostPort),
+    #[error("this replica does not vote in metadata group {0} yet")]
+    NotVoter(u16),
+    #[error("metadata group {0} has no leader")]
+    NoLeader(u16),
+    #[error("not following the leader of metadata group {0}")]
+    NotFollowing(u16),
+    #[error("{entries} entries behind in metadata group {group}")]
+    Behind { group: u16, entries: u64 },
+}
+
 /// Whether the process is ready, or why not.
-pub(super) struct Readiness(watch::Sender<Result<(), String>>);
+pub(super) struct Readiness(watch::Sender<Result<(), NotReady>>);
 
 impl Readiness {
     pub(super) fn new() -> Self {
-        Self(watch::Sender::new(Err("starting".to_owned())))
+        Self(watch::Sender::new(Err(NotReady::Starting)))
     }
 
-    pub(super) fn set(&self, state: Result<(), String>) {
+    pub(super) fn set(&self, state: Result<(), NotReady>) {
         drop(self.0.send_replace(state));
     }
 

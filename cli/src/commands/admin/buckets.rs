@@ -20,7 +20,7 @@ pub enum BucketCommand {
     /// Create a bucket.
     Create {
         /// Its name.
-        #[arg(value_parser = name)]
+        #[arg(value_parser = BucketName::new)]
         name: BucketName,
         /// Whose it is: the name or an access key of a user with buckets [default: root].
         #[arg(long, value_name = "USER")]
@@ -38,16 +38,12 @@ pub enum BucketCommand {
     /// Remove a bucket without objects; uploads in progress go with it.
     Remove {
         /// Its name.
-        #[arg(value_parser = name)]
+        #[arg(value_parser = BucketName::new)]
         name: BucketName,
         /// Which cluster.
         #[command(flatten)]
         which: ClusterArguments,
     },
-}
-
-fn name(text: &str) -> Result<BucketName, String> {
-    BucketName::new(text).map_err(|error| error.to_string())
 }
 
 pub(super) async fn run(command: BucketCommand) -> Result<()> {

@@ -34,9 +34,9 @@ pub struct DefaultsArguments {
     which: ClusterArguments,
 }
 
-fn ownership(name: &str) -> Result<Ownership, String> {
+fn ownership(name: &str) -> Result<Ownership> {
     let text = "choose BucketOwnerEnforced, BucketOwnerPreferred or ObjectWriter";
-    Ownership::named(name).ok_or_else(|| text.to_owned())
+    Ownership::named(name).ok_or_else(|| anyhow::Error::msg(text))
 }
 
 /// Changes what is named, and shows all.

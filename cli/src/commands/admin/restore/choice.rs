@@ -18,14 +18,16 @@ pub(super) struct Wanted {
 }
 
 /// A moment as operators write it: a time such as 2026-12-24T09:30:00Z, or how long ago it was.
-pub(super) fn moment(text: &str) -> Result<u64, String> {
+pub(super) fn moment(text: &str) -> Result<u64> {
     if let Some(ms) = read_iso_date(text) {
         return Ok(ms);
     }
     let ago: Period = text.parse().map_err(|_| {
-        format!("{text:?} is no time (write it like 2026-12-24T09:30:00Z, or how long ago it was: 90min, 2h)")
+        anyhow::anyhow!(
+            "{text:?} is no time (write it like 2026-12-24T09:30:00Z, or how long ago it was: 90min, 2h)"
+        )
     })?;
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_err(|error| error.to_string())?;
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
     Ok(now.saturating_sub(ago.0).as_millis() as u64)
 }
 
@@ -192,9 +194,9 @@ mod tests {
 
     #[test]
     fn moments_are_times_or_ages() {
-        assert_eq!(moment("1970-01-02T00:00:00Z"), Ok(86_400_000));
+        assert_eq!(moment("1970-01-02T00:00:00Z").unwrap(), 86_400_000);
         let (now, hour_ago) = (moment("0").unwrap(), moment("1h").unwrap());
         assert!((3_599_000..=3_601_000).contains(&(now - hour_ago)));
-        assert!(moment("yesterday").unwrap_err().contains("2026-12-24"));
+        assert!(moment("yesterday").unwrap_err().to_string().contains("2026-12-24"));
     }
 }
