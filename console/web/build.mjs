@@ -1,26 +1,32 @@
-// Makes ../dist from src; with --check it says instead whether dist is what src gives, and with --tests it makes the unit tests.
+// Builds ../dist from src. --check verifies that dist is up to date instead; --tests builds the unit tests.
 import { createHash } from "node:crypto";
 import { readFile, writeFile } from "node:fs/promises";
 import { argv, exit } from "node:process";
 import { build } from "esbuild";
 
 const dist = new URL("../dist/", import.meta.url);
-const embedded = ["preact", "@noble/hashes"];
+const bundledPackages = ["preact", "@noble/hashes"];
 
-const bundled = { bundle: true, target: "es2022", jsx: "automatic", jsxImportSource: "preact", logLevel: "warning" };
+const commonOptions = {
+  bundle: true,
+  target: "es2022",
+  jsx: "automatic",
+  jsxImportSource: "preact",
+  logLevel: "warning",
+};
 
-/** The licences of what becomes part of the script, as their texts ask. */
+/** A banner with the licence texts of the bundled packages, which require it. */
 async function licences() {
-  const texts = embedded.map(async (name) => {
+  const texts = bundledPackages.map(async (name) => {
     const text = await readFile(new URL(`node_modules/${name}/LICENSE`, import.meta.url), "utf8");
     return `${name}: ${text.trim()}`;
   });
   return `/*! ${(await Promise.all(texts)).join("\n\n").replaceAll("*/", "* /")}\n*/`;
 }
 
-async function pages() {
-  const made = await build({
-    ...bundled,
+async function buildAssets() {
+  const result = await build({
+    ...commonOptions,
     entryPoints: { console: "src/main.tsx" },
     outdir: "out",
     write: false,
@@ -30,7 +36,7 @@ async function pages() {
     banner: { js: await licences() },
     absWorkingDir: new URL(".", import.meta.url).pathname,
   });
-  const files = new Map(made.outputFiles.map((file) => [file.path.replace(/^.*\//, ""), Buffer.from(file.contents)]));
+  const files = new Map(result.outputFiles.map((file) => [file.path.replace(/^.*\//, ""), Buffer.from(file.contents)]));
   for (const name of ["index.html", "icon.svg"])
     files.set(name, await readFile(new URL(`src/${name}`, import.meta.url)));
   const digest = createHash("sha256");
@@ -41,22 +47,20 @@ async function pages() {
 
 if (argv.includes("--tests")) {
   await build({
-    ...bundled,
+    ...commonOptions,
     entryPoints: ["tests/all.ts"],
     outfile: "build/tests.js",
     platform: "node",
     format: "esm",
   });
 } else {
-  const files = await pages();
+  const files = await buildAssets();
   for (const [name, bytes] of files) {
     const path = new URL(name, dist);
     if (!argv.includes("--check")) {
       await writeFile(path, bytes);
     } else if (!bytes.equals(await readFile(path).catch(() => Buffer.alloc(0)))) {
-      console.error(
-        `console/dist/${name} is not what console/web gives: run tools/console, and commit what it changes`,
-      );
+      console.error(`console/dist/${name} is out of date: run tools/console and commit the result`);
       exit(1);
     }
   }

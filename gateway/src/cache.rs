@@ -10,7 +10,6 @@
 //! Invariant: entries, with those that were evicted while somebody still sends them, are never more than the capacity, but for one entry
 //! of each thread; and no byte leaves that does not match the checksum that it was taken in with.
 
-use crate::counters::{Counters, count};
 use bytes::Bytes;
 use quick_cache::sync::Cache as Table;
 use quick_cache::{OptionsBuilder, Weighter};
@@ -19,6 +18,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use tenfour_erasure::{block_sums, crc64, crc64_combine, crc64_of_blocks, verify_blocks};
+use tenfour_ops::counters::{Counters, count};
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::{Digest, StripeId};
 

@@ -13,19 +13,13 @@ mod rest;
 mod small;
 
 use crate::commit::{Authorised, CommitError, QueryError};
-use crate::counters::count;
 use crate::etag::{Taker, Unhashed, Wish};
 use crate::fanout::{FanoutError, FullWidth, fan_out};
 use crate::gateway::Gateway;
-use crate::ops::attributes::{self, split};
-use crate::ops::now_ms;
 use crate::pack::Flight;
 use crate::points;
 use crate::shared::Shared;
 use crate::stripe::{Addressed, Encoded, memory_of};
-use crate::trace;
-use crate::transfer::{AccessError, Authorise, Destination, OpenBucket, Source, Stored, Summary, WriteError};
-use crate::transport::Transports;
 use futures::StreamExt as _;
 use futures::future::poll_fn;
 use futures::stream::FuturesUnordered;
@@ -40,9 +34,17 @@ use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_metadata_client::StripeTicket;
 use tenfour_metadata_client::api::index::IndexDone;
 use tenfour_metadata_client::api::{IndexCommand, IndexRefusal, Part};
+use tenfour_ops::attributes::{self, split};
+use tenfour_ops::counters::count;
+use tenfour_ops::now_ms;
+use tenfour_ops::trace;
+use tenfour_ops::transfer::{
+    AccessError, Authorise, Destination, OpenBucket, Source, Stored, Summary, WriteError,
+};
+use tenfour_ops::transport::Transports;
 use tenfour_rdma::Buffer;
 use tenfour_types::limits::{PARTS_MAX, PUT_BYTES_MAX};
-use tenfour_types::{Body, CommandId, Extent, Manifest, MetaGroupId, ObjectKey, StripeRow};
+use tenfour_types::{Body, CommandId, Extent, Manifest, MetaGroupId, StripeRow};
 
 /// Stripes of one request that are written to the nodes at once.
 const WRITING_MAX: usize = 2;
@@ -50,11 +52,11 @@ const WRITING_MAX: usize = 2;
 impl Gateway {
     /// Stores an object or a part. When this returns, it is durable and visible; when it fails, nothing is, unless the error
     /// says that the outcome is unknown. Dropping the future leaves only garbage, which is collected.
-    pub async fn put<S: Source>(
+    pub async fn put(
         &self,
         who: &dyn Authorise,
         to: Destination,
-        source: &mut S,
+        source: &mut dyn Source,
     ) -> Result<Stored, WriteError> {
         check(&to, source.size())?;
         if let Destination::Object { headers, .. } = &to {
@@ -76,10 +78,10 @@ impl Gateway {
     }
 
     /// Steps 1 to 6: makes the bytes durable in stripes of a metadata group, without committing them.
-    pub(crate) async fn write_stripes<S: Source>(
+    pub(crate) async fn write_stripes(
         &self,
         group: MetaGroupId,
-        source: &mut S,
+        source: &mut dyn Source,
     ) -> Result<(Summary, Durable), WriteError> {
         let shared = &*self.shared;
         let key = source.data_key().cloned();
@@ -167,7 +169,7 @@ impl Gateway {
         let has_versions = AtomicBool::new(false);
         let command = |bucket: &OpenBucket, id: CommandId| {
             has_versions.store(bucket.has_versions(), Ordering::Relaxed);
-            to.command(bucket, id, &summary, modified_ms, (extents.clone(), rows.clone()))
+            commit_command(to, bucket, id, &summary, modified_ms, (extents.clone(), rows.clone()))
         };
         let committed = self.commit_stripes(who, authorised, to.key(), Some(bucket), tickets, command).await;
         let (version, done) = committed.map_err(write_error)?;
@@ -324,41 +326,31 @@ impl Durable {
     }
 }
 
-impl Destination {
-    fn key(&self) -> &ObjectKey {
-        match self {
-            Self::Object { key, .. } | Self::Part { key, .. } => key,
+/// The command that makes the stripes this object or part.
+fn commit_command(
+    to: &Destination,
+    bucket: &OpenBucket,
+    id: CommandId,
+    summary: &Summary,
+    modified_ms: u64,
+    (extents, stripes): (Vec<Extent>, Vec<StripeRow>),
+) -> IndexCommand {
+    let size = extents.iter().map(|extent| u64::from(extent.bytes)).sum();
+    let Summary { etag, checksums } = summary.clone();
+    match to.clone() {
+        Destination::Object { key, headers, precondition } => {
+            let body = Body::Extents(extents);
+            let (headers, attributes) = split(headers);
+            let manifest = Manifest { version: id, size, etag, modified_ms, checksums, headers, body };
+            let (new, bucket) = (bucket.new_version(&key, attributes, modified_ms), bucket.id);
+            match new {
+                None => IndexCommand::PutObject { bucket, key, precondition, manifest, stripes },
+                Some(new) => IndexCommand::PutVersion { bucket, key, precondition, manifest, stripes, new },
+            }
         }
-    }
-
-    /// The command that makes the stripes this object or part.
-    fn command(
-        &self,
-        bucket: &OpenBucket,
-        id: CommandId,
-        summary: &Summary,
-        modified_ms: u64,
-        (extents, stripes): (Vec<Extent>, Vec<StripeRow>),
-    ) -> IndexCommand {
-        let size = extents.iter().map(|extent| u64::from(extent.bytes)).sum();
-        let Summary { etag, checksums } = summary.clone();
-        match self.clone() {
-            Self::Object { key, headers, precondition } => {
-                let body = Body::Extents(extents);
-                let (headers, attributes) = split(headers);
-                let manifest = Manifest { version: id, size, etag, modified_ms, checksums, headers, body };
-                let (new, bucket) = (bucket.new_version(&key, attributes, modified_ms), bucket.id);
-                match new {
-                    None => IndexCommand::PutObject { bucket, key, precondition, manifest, stripes },
-                    Some(new) => {
-                        IndexCommand::PutVersion { bucket, key, precondition, manifest, stripes, new }
-                    }
-                }
-            }
-            Self::Part { key, upload, number } => {
-                let part = Part { number, version: id, size, etag, checksums, modified_ms, extents };
-                IndexCommand::PutPart { bucket: bucket.id, key, upload, part, stripes }
-            }
+        Destination::Part { key, upload, number } => {
+            let part = Part { number, version: id, size, etag, checksums, modified_ms, extents };
+            IndexCommand::PutPart { bucket: bucket.id, key, upload, part, stripes }
         }
     }
 }

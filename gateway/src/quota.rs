@@ -6,13 +6,13 @@
 
 use crate::commit::{CommitError, QueryError};
 use crate::gateway::Gateway;
-use crate::transfer::{AccessError, Authorise, Destination, OpenBucket, WriteError};
 use crate::usage::{Scope, Seen};
 use std::time::Duration;
 use tenfour_metadata_client::api::cluster::Quota;
 use tenfour_metadata_client::api::index::Usage;
 use tenfour_metadata_client::api::{Config, IndexAnswer, IndexQuery};
 use tenfour_metadata_client::{MetadataError, Room};
+use tenfour_ops::transfer::{AccessError, Authorise, Destination, OpenBucket, WriteError};
 use tenfour_types::{
     BucketId, BucketName, MetaGroupId, ObjectKey, Scaled as _, UploadId, VersionRef, Versioning,
 };

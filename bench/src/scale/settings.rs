@@ -12,8 +12,6 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tenfour_access::directory::{self, Entity, Holder};
-use tenfour_gateway::ops::requester::{POLICY, Requester, directory};
-use tenfour_gateway::transfer::Authorise as _;
 use tenfour_metadata::restore::{ReplicaPlace, Source, State, restore};
 use tenfour_metadata::server::bench::{ClusterGroup, IndexGroup};
 use tenfour_metadata::{MetadataServer, MetadataServerConfig};
@@ -21,6 +19,8 @@ use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, Identi
 use tenfour_metadata_client::api::{ClusterCommand, Config, User};
 use tenfour_metadata_client::backup::{Backup, Catalogue, Chain, InUse, Part};
 use tenfour_metadata_client::{Metadata, MetadataConfig};
+use tenfour_ops::requester::{POLICY, Requester, directory};
+use tenfour_ops::transfer::Authorise as _;
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{BucketName, ClusterId, Scaled};
 

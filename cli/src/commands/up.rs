@@ -14,8 +14,8 @@ use tenfour_daemon::local::layout::ClusterOptions;
 use tenfour_daemon::log::say;
 use tenfour_daemon::process::gateway::lifecycle_day;
 use tenfour_daemon::process::{codec, console, shutdown_signal};
-use tenfour_gateway::http::{self, TlsFiles};
 use tenfour_report::units::{ByteSize, Period};
+use tenfour_s3::TlsFiles;
 use tenfour_types::Level;
 
 /// Options of `tenfour up`.
@@ -158,8 +158,8 @@ impl UpArguments {
 }
 
 /// The domain, checked; empty for none.
-fn domain_or_none(text: &str) -> Result<String, http::DomainError> {
-    if text.trim().is_empty() { Ok(String::new()) } else { http::domain(text) }
+fn domain_or_none(text: &str) -> Result<String, tenfour_s3::DomainError> {
+    if text.trim().is_empty() { Ok(String::new()) } else { tenfour_s3::domain(text) }
 }
 
 /// Starts the cluster and keeps it up.

@@ -4,8 +4,8 @@ use super::defaults;
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
-use tenfour_gateway::audit::{AuditConfig, AuditTarget, FileTarget, OnFailure};
-use tenfour_gateway::events::Token;
+use tenfour_ops::audit::{AuditConfig, AuditTarget, FileTarget, OnFailure};
+use tenfour_outbound::events::Token;
 use tenfour_report::units::ByteSize;
 
 /// The audit log: a file, a syslog server, or a webhook.

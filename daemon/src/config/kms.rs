@@ -4,7 +4,7 @@ use super::defaults;
 use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
-use tenfour_gateway::keys::service::{EngineConfig, ServiceConfig, Services};
+use tenfour_kms::service::{EngineConfig, ServiceConfig, Services};
 use tenfour_report::units::Period;
 
 /// A file with nothing but key services, for `tenfour up`.

@@ -8,8 +8,8 @@ use crate::log::LogFormat;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use tenfour_gateway::http::TlsFiles;
 use tenfour_report::units::{ByteSize, Period};
+use tenfour_s3::TlsFiles;
 use tenfour_types::{HostPort, WireEncryption};
 
 /// `tenfour node --config FILE`.

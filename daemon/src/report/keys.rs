@@ -1,11 +1,11 @@
 //! The keys that objects are encrypted by, and gateways that cannot use them.
 
 use super::counters::Counters;
-use tenfour_gateway::keys::id_of;
-use tenfour_gateway::keys::keyring::{DEFAULT_KEY, KeyState, Keyring, RingKey};
-use tenfour_gateway::keys::master::MasterKeys;
-use tenfour_gateway::ops::encryption::by_default::Rule;
+use tenfour_kms::id_of;
+use tenfour_kms::keyring::{DEFAULT_KEY, KeyState, Keyring, RingKey};
+use tenfour_kms::master::MasterKeys;
 use tenfour_metadata_client::api::{Bucket, Config};
+use tenfour_ops::encryption::by_default::Rule;
 
 /// The buckets whose objects are encrypted by this key unless a request says otherwise.
 pub fn buckets_of(config: &Config, id: &str) -> Vec<String> {

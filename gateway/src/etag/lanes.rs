@@ -11,7 +11,6 @@
 //!
 //! Invariant: a stream's runs are hashed in the order of their numbers, each once, and a piece is held until its bytes are hashed.
 
-use crate::counters::Counters;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -19,6 +18,7 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Instant;
 use tenfour_erasure::{Md5, Md5Lanes, crc64, crc64_combine};
+use tenfour_ops::counters::Counters;
 use tokio::sync::oneshot;
 
 /// A stream advances by so much before it is looked at again who else has come.

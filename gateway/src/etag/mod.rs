@@ -13,14 +13,14 @@
 mod lanes;
 mod plain;
 
-use crate::counters::Counters;
 use crate::memory::buffer_pool::PooledBuffer;
 use crate::stripe::{Addressed, Encoded};
-use crate::transfer::{Digested, Source};
 use plain::PlainText;
 use std::sync::Arc;
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_erasure::{Md5, block_sums, crc64, crc64_combine};
+use tenfour_ops::counters::Counters;
+use tenfour_ops::transfer::{Digested, Source};
 use tenfour_rdma::Frozen;
 use tenfour_types::ETag;
 use tenfour_types::limits::DATA_SHARDS;
@@ -60,7 +60,7 @@ pub(crate) struct Wish {
 
 impl Wish {
     /// Of these bytes.
-    pub(crate) fn of(source: &impl Source) -> Self {
+    pub(crate) fn of(source: &dyn Source) -> Self {
         Self {
             md5: source.wants_md5(),
             crc64: source.wants_crc64(),

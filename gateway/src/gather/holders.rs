@@ -4,9 +4,9 @@
 //! asked for again, for a moment, before the read is given up. One that is connected and late is waited for until the read's deadline.
 
 use super::{Gather, GatherError};
-use crate::counters::count;
 use crate::nodes::Failure;
 use std::time::Duration;
+use tenfour_ops::counters::count;
 use tenfour_placement::NodeState;
 use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::shard_service::ShardError;

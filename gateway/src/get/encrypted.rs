@@ -4,12 +4,12 @@
 //! Invariant: bytes leave only out of packages that opened.
 
 use crate::memory::buffer_pool::BufferPool;
-use crate::transfer::ReadError;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;
 use tenfour_encryption::extent::{Covering, Opener};
 use tenfour_encryption::{Damaged, DataKey, PACKAGE_BYTES, PLAIN_BYTES, covering};
+use tenfour_ops::transfer::ReadError;
 use tenfour_types::Extent;
 
 /// What is to be asked for so that a range of an extent can be read: its bytes, counted from where that begins, and the packages that hold them.

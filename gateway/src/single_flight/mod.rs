@@ -9,7 +9,6 @@ mod rounds;
 
 pub(crate) use reads::SharedRead;
 
-use crate::counters::{Counters, count};
 use crate::gather::GatherError;
 use crate::shared::Shared;
 use reads::Reads;
@@ -20,6 +19,7 @@ use std::sync::Arc;
 use tenfour_metadata_client::api::IndexQuery;
 use tenfour_metadata_client::api::index::IndexAnswerAt;
 use tenfour_metadata_client::{Lease, MetadataError, ReadTicket};
+use tenfour_ops::counters::{Counters, count};
 use tenfour_types::{MetaGroupId, StripeRow};
 
 /// What the requests of one gateway share. A clone is the same.

@@ -6,8 +6,10 @@ use crate::support::{ALICE, World};
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::Request;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_gateway::http::{CONNECTIONS_DEFAULT, HEALTH_PATH, HttpConfig, Server};
+use tenfour_admin::AdminConfig;
+use tenfour_s3::{CONNECTIONS_DEFAULT, HEALTH_PATH, HttpConfig, Server};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -39,7 +41,11 @@ async fn is_served(connection: &mut TcpStream) {
 async fn a_taken_port_is_told_clearly() {
     let world = World::start().await;
     let config = HttpConfig { listen: world.address, ..HttpConfig::default() };
-    let error = Server::bind(Model::default(), config).await.err().unwrap().to_string();
+    let error = Server::bind(Arc::new(Model::default()), config, &AdminConfig::default())
+        .await
+        .err()
+        .unwrap()
+        .to_string();
     assert!(error.contains("Another process has the port"), "{error}");
     world.stop().await;
 }

@@ -11,12 +11,12 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use tenfour_access::policy::PrincipalIds;
 use tenfour_client::native::{Error, GetOptions, PutOptions};
-use tenfour_gateway::http::HttpConfig;
-use tenfour_gateway::ops::requester::{POLICY, StoredPolicy};
-use tenfour_gateway::ops::{Backend as _, policy_check};
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::{ClusterCommand, User};
+use tenfour_ops::requester::{POLICY, StoredPolicy};
+use tenfour_ops::{Backend as _, policy_check};
 use tenfour_rdma::Provider;
+use tenfour_s3::HttpConfig;
 use tenfour_types::native::Precondition;
 use tenfour_types::{BucketName, Headers, Level};
 

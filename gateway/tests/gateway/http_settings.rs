@@ -6,9 +6,9 @@ use crate::support::harness::Cluster;
 use crate::support::scripts;
 use hyper::StatusCode;
 use std::net::SocketAddr;
-use tenfour_gateway::ops::dates::iso_date;
-use tenfour_gateway::ops::now_ms;
 use tenfour_metadata_client::api::ClusterCommand;
+use tenfour_ops::dates::iso_date;
+use tenfour_ops::now_ms;
 
 const ROOT: (&str, &str) = ("root", "secret");
 const HOUR_MS: u64 = 3_600_000;

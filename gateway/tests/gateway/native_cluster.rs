@@ -3,6 +3,7 @@
 
 use crate::support::client::Call;
 use crate::support::door::{self, Door};
+use crate::support::front::open_http;
 use crate::support::harness::{Cluster, pattern};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -11,10 +12,9 @@ use tenfour_client::native::{
     GetOptions, Headers, ListOptions, NamedPart, Precondition, PutMode, PutOptions, Range, Tag,
 };
 use tenfour_gateway::Gateway;
-use tenfour_gateway::doors::open_http;
-use tenfour_gateway::http::HttpConfig;
 use tenfour_metadata_client::api::{ClusterCommand, User};
 use tenfour_rdma::Provider;
+use tenfour_s3::HttpConfig;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
@@ -43,9 +43,9 @@ impl World {
         let gateway = cluster.gateway().await;
         let config = HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..HttpConfig::default() };
         let server = open_http(gateway.clone(), config).await.unwrap();
-        let http = server.at;
+        let http = server.local_addr();
         let (stop, stopped) = oneshot::channel::<()>();
-        let running = tokio::spawn(server.serve(async move {
+        let running = tokio::spawn(server.run(async move {
             let _ = stopped.await;
         }));
         let door = Door::at_gateway(gateway.clone()).await;

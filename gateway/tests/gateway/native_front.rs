@@ -5,8 +5,8 @@ use crate::support::model::{HASTY, Model};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tenfour_client::native::{Client, Error, GetOptions, PutMode, PutOptions};
-use tenfour_gateway::ops::Backend as _;
 use tenfour_metadata_client::api::ClusterCommand;
+use tenfour_ops::Backend as _;
 use tenfour_rdma::{Endpoint, OperationError, Provider, Remote};
 use tenfour_types::native::{
     Answer, Content, HEAD_BYTES, How, LoginAnswer, Operation, Precondition, REQUESTS_MAX, Read, Request,

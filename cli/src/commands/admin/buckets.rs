@@ -5,12 +5,12 @@ use tenfour_access::acl_request::Asked;
 use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::internal_gateway::with_internal_gateway;
 use tenfour_daemon::table;
-use tenfour_gateway::ops::dates::iso_date;
-use tenfour_gateway::ops::refusal::Refusal;
-use tenfour_gateway::ops::requester::{Requester, directory, root};
-use tenfour_gateway::ops::{acls, buckets, now_ms};
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::{Bucket, BucketState, ClusterCommand, Config, User};
+use tenfour_ops::dates::iso_date;
+use tenfour_ops::refusal::Refusal;
+use tenfour_ops::requester::{Requester, directory, root};
+use tenfour_ops::{acls, buckets, now_ms};
 use tenfour_rdma::Fabric;
 use tenfour_types::{BucketName, Versioning};
 

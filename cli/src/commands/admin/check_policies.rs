@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use tenfour_access::policy::Finding;
 use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::exit::CheckFailed;
-use tenfour_gateway::ops::policy_check::findings;
+use tenfour_ops::policy_check::findings;
 
 /// Options of `tenfour admin check-policies`.
 #[derive(clap::Args, Clone, Debug)]

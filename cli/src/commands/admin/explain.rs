@@ -5,8 +5,8 @@ use serde_json::json;
 use tenfour_access::Decision;
 use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::exit::CheckFailed;
-use tenfour_gateway::ops::explain::{Asked, check_key, explain};
-use tenfour_gateway::ops::requester::Verdict;
+use tenfour_ops::explain::{Asked, check_key, explain};
+use tenfour_ops::requester::Verdict;
 
 /// Options of `tenfour admin explain`.
 #[derive(clap::Args, Clone, Debug)]

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::table;
-use tenfour_gateway::keys::id_of;
+use tenfour_kms::id_of;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::Bucket;
 use tenfour_metadata_client::api::index::{VersionEntry, VersionListEntry, VersionsRequest};

@@ -11,12 +11,12 @@ use tenfour_daemon::config::{self, Credentials};
 use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::local::keys::{self, check_secret_key, root_credentials};
 use tenfour_daemon::table;
-use tenfour_gateway::ops::dates::iso_date;
-use tenfour_gateway::ops::key_uses;
-use tenfour_gateway::ops::requester::directory;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal, Config, User};
+use tenfour_ops::dates::iso_date;
+use tenfour_ops::key_uses;
+use tenfour_ops::requester::directory;
 use tenfour_types::level::CLUSTER_COMMANDS;
 use tenfour_types::{MetaGroupId, ObjectKey};
 

@@ -2,7 +2,7 @@
 
 use super::rates::{DiskRate, OperationRate, Rates, ReplicaRate};
 use tenfour_daemon::table;
-use tenfour_gateway::counters::SlowRequest;
+use tenfour_ops::counters::SlowRequest;
 use tenfour_report::units::ByteSize;
 
 /// So many disks are shown.

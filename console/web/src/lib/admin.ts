@@ -1,5 +1,5 @@
-// The cluster, as `/-/admin/v1/` tells of it.
-import { admin } from "./call.ts";
+// Types and requests of the admin API, `/-/admin/v1/`.
+import { admin } from "./request.ts";
 
 export interface Whoami {
   user: string;
@@ -8,13 +8,13 @@ export interface Whoami {
   may: string[];
 }
 
-/** A disk. Nothing but its id and state is known of one that was never heard of. */
+/** Only `id` and `state` are set for a disk that has never been reported by its node. */
 export interface Disk {
   id: number;
   state: "up" | "waiting" | "draining" | "lost" | "out";
   healthy: boolean | null;
   late: boolean | null;
-  /** Told of a disk that is out of service. */
+  /** The disk's directory; set only if the disk is out of service. */
   folder: string | null;
   why: string | null;
   used_bytes: number | null;
@@ -60,14 +60,14 @@ export interface Cluster {
   metadata_groups: { group: string; may_lose: number; voters: string; leader: string }[];
   metadata_backup?: { taken_ms: number | null } | null;
   disks_out: string[];
-  /** Nodes with disks that wait to be let in. */
+  /** Ids of nodes with disks that are waiting to be added. */
   waiting: number[];
   nodes: Node[];
 }
 
-export interface Requests {
+export interface RequestStats {
   operation: string;
-  /** Such as `2xx`. */
+  /** The status class, such as `2xx`. */
   status: string;
   count: number;
   seconds: { mean: number | null; p50: number | null; p99: number | null };
@@ -76,12 +76,11 @@ export interface Requests {
 export interface Traffic {
   gateway: string;
   uptime_seconds: number;
-  requests: Requests[] | null;
+  requests: RequestStats[] | null;
   counters: Record<string, number>;
 }
 
-/** A line of the audit log. */
-export interface Line {
+export interface AuditEntry {
   time: string;
   request_id: string;
   entry?: number;
@@ -111,7 +110,7 @@ export interface Usage {
   quota_bytes: number | null;
 }
 
-export interface Explained {
+export interface AccessDecision {
   allowed: boolean;
   reason: string;
   principal: string;
@@ -119,22 +118,26 @@ export interface Explained {
   resource: string;
 }
 
-export const whoami = () => admin<Whoami>("whoami");
-export const cluster = (signal?: AbortSignal) => admin<Cluster>("cluster", undefined, signal);
-export const traffic = (signal?: AbortSignal) => admin<Traffic>("traffic", undefined, signal);
-export const explain = (user: string, action: string, resource: string) =>
-  admin<Explained>("explain", { user, action, resource });
+export const getWhoami = () => admin<Whoami>("whoami");
+export const getCluster = (signal?: AbortSignal) => admin<Cluster>("cluster", undefined, signal);
+export const getTraffic = (signal?: AbortSignal) => admin<Traffic>("traffic", undefined, signal);
+export const explainAccess = (user: string, action: string, resource: string) =>
+  admin<AccessDecision>("explain", { user, action, resource });
 
-export const audit = async (signal?: AbortSignal): Promise<Line[]> =>
-  (await admin<{ requests: Line[] }>("audit?limit=200", undefined, signal)).requests;
+export const getAuditLog = async (signal?: AbortSignal): Promise<AuditEntry[]> =>
+  (await admin<{ requests: AuditEntry[] }>("audit?limit=200", undefined, signal)).requests;
 
-/** What buckets hold, from the one after a name on. */
-export const usage = async (after: string, limit: number): Promise<Usage[]> =>
+/** Usage of the buckets whose names sort after `after`. */
+export const getUsage = async (after: string, limit: number): Promise<Usage[]> =>
   (await admin<{ buckets: Usage[] }>(`usage?${new URLSearchParams({ after, limit: String(limit) })}`)).buckets;
 
-export type Deed = "drain" | "add" | "return" | "remove" | "replace";
+export type NodeAction = "drain" | "add" | "return" | "remove" | "replace";
 
-/** Has something done with a node, and gives the sentence that says what follows. */
-export async function change(node: number, deed: Deed, options: Record<string, unknown> = {}): Promise<string> {
-  return (await admin<{ told: string }>(`nodes/${node}/${deed}`, options)).told;
+/** Applies an action to a node, and returns the gateway's description of what happens next. */
+export async function updateNode(
+  node: number,
+  action: NodeAction,
+  options: Record<string, unknown> = {},
+): Promise<string> {
+  return (await admin<{ told: string }>(`nodes/${node}/${action}`, options)).told;
 }

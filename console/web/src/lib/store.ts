@@ -1,22 +1,22 @@
-// A value that parts of the page watch.
+// An observable value.
 import { useEffect, useState } from "preact/hooks";
 
 export class Store<T> {
   private readonly watchers = new Set<() => void>();
 
-  constructor(private now: T) {}
+  constructor(private current: T) {}
 
   get value(): T {
-    return this.now;
+    return this.current;
   }
 
   set value(next: T) {
-    this.now = next;
-    this.changed();
+    this.current = next;
+    this.notify();
   }
 
-  /** Tells of a change inside the value. */
-  changed(): void {
+  /** Notifies the watchers. Call it after mutating the value in place. */
+  notify(): void {
     for (const watcher of [...this.watchers]) watcher();
   }
 
@@ -26,12 +26,12 @@ export class Store<T> {
   }
 }
 
-/** The value, and the component again whenever it changes. */
+/** Returns the store's value, and re-renders the component when it changes. */
 export function useStore<T>(store: Store<T>): T {
-  const [, again] = useState(0);
+  const [, rerender] = useState(0);
   useEffect(() => {
-    again((count) => count + 1);
-    return store.watch(() => again((count) => count + 1));
+    rerender((count) => count + 1);
+    return store.watch(() => rerender((count) => count + 1));
   }, [store]);
   return store.value;
 }

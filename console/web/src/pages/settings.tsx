@@ -1,65 +1,72 @@
-// What a bucket is set to: who may use it, versions, tags.
+// The settings of a bucket: permissions, versioning and tags.
 import { useState } from "preact/hooks";
-import { go, href } from "../lib/route.ts";
-import { setTags, tags } from "../lib/s3.ts";
-import { isBlocked, policy, removeBucket, setBlocked, setPolicy, setVersioning, versioning } from "../lib/settings.ts";
-import { Ask } from "../ui/dialog.tsx";
+import { href, navigate } from "../lib/route.ts";
+import { getTags, putTags } from "../lib/s3.ts";
+import {
+  deleteBucket,
+  isBlocked,
+  policy,
+  setPolicy,
+  setPublicAccessBlock,
+  setVersioning,
+  versioning,
+} from "../lib/settings.ts";
+import { ErrorNotice, Field, Heading, Loading, Status, showToast } from "../ui/components.tsx";
+import { ConfirmDialog } from "../ui/dialog.tsx";
 import { useLoad } from "../ui/load.ts";
-import { Failure, Field, Heading, State, say, Waiting } from "../ui/parts.tsx";
-import { may, type PageProps } from "./app.tsx";
-import { Explain } from "./explain.tsx";
-import { Path } from "./path.tsx";
+import { AccessCheck } from "./access-check.tsx";
+import { Breadcrumbs } from "./breadcrumbs.tsx";
+import { isAllowed, type PageProps } from "./props.ts";
 import { Tags } from "./tags.tsx";
 
-export function Settings({ of, me }: PageProps) {
-  const bucket = of.bucket ?? "";
+export function Settings({ params, me }: PageProps) {
+  const bucket = params.bucket ?? "";
   const [isDeleting, setDeleting] = useState(false);
   const remove = async () => {
-    await removeBucket(bucket);
-    say(`The bucket ${bucket} is deleted.`);
-    go("buckets");
+    await deleteBucket(bucket);
+    showToast(`Deleted bucket ${bucket}.`);
+    navigate("buckets");
   };
   return (
     <>
-      <Path bucket={bucket} inside="" />
-      <Heading>Settings of {bucket}</Heading>
-      <Access bucket={bucket} />
-      {may(me, "tenfour:GetCluster") && <Explain bucket={bucket} me={me} />}
-      <Versions bucket={bucket} />
-      <Tags of={bucket} load={() => tags(bucket)} save={(all) => setTags(bucket, undefined, all)} most={50} />
+      <Breadcrumbs bucket={bucket} parent="" />
+      <Heading>Settings for {bucket}</Heading>
+      <Permissions bucket={bucket} />
+      {isAllowed(me, "tenfour:GetCluster") && <AccessCheck bucket={bucket} me={me} />}
+      <VersioningSettings bucket={bucket} />
+      <Tags cacheKey={bucket} load={() => getTags(bucket)} save={(all) => putTags(bucket, undefined, all)} limit={50} />
       <section aria-labelledby="remove">
-        <h2 id="remove">Delete the bucket</h2>
+        <h2 id="remove">Delete bucket</h2>
         <p>
-          Only an empty bucket can be deleted: <a href={href("bucket", { bucket })}>look what is in it</a>.
+          Only an empty bucket can be deleted: <a href={href("bucket", { bucket })}>view its contents</a>.
         </p>
         <button type="button" class="danger" onClick={() => setDeleting(true)}>
           Delete {bucket}
         </button>
       </section>
       {isDeleting && (
-        <Ask
-          title={`Delete the bucket ${bucket}?`}
-          verb="Delete"
+        <ConfirmDialog
+          title={`Delete bucket ${bucket}?`}
+          confirmLabel="Delete"
           isDangerous
-          act={remove}
+          onConfirm={remove}
           onClose={() => setDeleting(false)}
         >
-          <p>Its policy and settings go with it, and its name is free for others.</p>
-        </Ask>
+          <p>Its policy and settings are deleted too, and its name becomes available to others.</p>
+        </ConfirmDialog>
       )}
     </>
   );
 }
 
-/** What people want most often, to begin with. */
-function samples(bucket: string): Record<string, unknown> {
-  const statement = (who: unknown, write: boolean) => ({
+function policyTemplates(bucket: string): Record<string, unknown> {
+  const statement = (principal: unknown, write: boolean) => ({
     Version: "2012-10-17",
     Statement: [
-      { Effect: "Allow", Principal: who, Action: "s3:ListBucket", Resource: `arn:aws:s3:::${bucket}` },
+      { Effect: "Allow", Principal: principal, Action: "s3:ListBucket", Resource: `arn:aws:s3:::${bucket}` },
       {
         Effect: "Allow",
-        Principal: who,
+        Principal: principal,
         Action: write ? ["s3:GetObject", "s3:PutObject", "s3:DeleteObject"] : "s3:GetObject",
         Resource: `arn:aws:s3:::${bucket}/*`,
       },
@@ -67,125 +74,129 @@ function samples(bucket: string): Record<string, unknown> {
   });
   const user = { AWS: "arn:aws:iam::000000000000:user/NAME" };
   return {
-    "A user may read": statement(user, false),
-    "A user may read and write": statement(user, true),
-    "Everybody may read, without keys": statement("*", false),
+    "Read-only for one user": statement(user, false),
+    "Read and write for one user": statement(user, true),
+    "Public read": statement("*", false),
   };
 }
 
-function Access({ bucket }: { bucket: string }) {
-  const known = useLoad(() => policy(bucket), ["policy", bucket]);
+function Permissions({ bucket }: { bucket: string }) {
+  const saved = useLoad(() => policy(bucket), ["policy", bucket]);
   const block = useLoad(() => isBlocked(bucket), ["block", bucket]);
   const [edited, setEdited] = useState<string>();
   const [error, setError] = useState<unknown>();
-  const text = edited ?? known.value ?? "";
-  const change = async (work: Promise<void>, words: string) => {
+  const text = edited ?? saved.value ?? "";
+  const apply = async (request: Promise<void>, label: string) => {
     setError(undefined);
     try {
-      await work;
-      say(words);
+      await request;
+      showToast(label);
       setEdited(undefined);
-      known.reload();
+      saved.reload();
       block.reload();
-    } catch (refused) {
-      setError(refused);
+    } catch (cause) {
+      setError(cause);
     }
   };
   const save = (event: Event) => {
     event.preventDefault();
-    void change(setPolicy(bucket, text), text.trim() ? "The policy is in force." : "The bucket has no policy now.");
+    void apply(setPolicy(bucket, text), text.trim() ? "Policy saved." : "Policy removed.");
   };
   return (
     <section aria-labelledby="access">
-      <h2 id="access">Who may use it</h2>
-      <p>The bucket's owner may do everything here. A policy lets others in, or keeps them out.</p>
-      <Failure error={known.error} />
-      {known.isLoading && known.value === undefined && <Waiting />}
-      {known.value !== undefined && (
+      <h2 id="access">Permissions</h2>
+      <p>The bucket's owner has full access. A bucket policy grants or denies access to others.</p>
+      <ErrorNotice error={saved.error} />
+      {saved.isLoading && saved.value === undefined && <Loading />}
+      {saved.value !== undefined && (
         <form onSubmit={save}>
           <Field
             label="Policy"
             value={text}
             rows={text ? 16 : 4}
             onInput={setEdited}
-            hint="JSON, in the language of Amazon's IAM. Empty: no policy."
+            hint="An IAM policy in JSON. Leave it empty to remove the policy."
           />
-          <p class="tools">
-            <span>Begin with:</span>
-            {Object.entries(samples(bucket)).map(([words, sample]) => (
-              <button type="button" key={words} onClick={() => setEdited(JSON.stringify(sample, null, 2))}>
-                {words}
+          <p class="toolbar">
+            <span>Templates:</span>
+            {Object.entries(policyTemplates(bucket)).map(([label, template]) => (
+              <button type="button" key={label} onClick={() => setEdited(JSON.stringify(template, null, 2))}>
+                {label}
               </button>
             ))}
           </p>
-          <Failure error={error} />
-          {edited !== undefined && edited !== known.value && (
-            <p class="tools">
-              <button type="submit" class="main">
-                Save the policy
+          <ErrorNotice error={error} />
+          {edited !== undefined && edited !== saved.value && (
+            <p class="toolbar">
+              <button type="submit" class="primary">
+                Save policy
               </button>
               <button type="button" onClick={() => setEdited(undefined)}>
-                Forget the changes
+                Discard changes
               </button>
             </p>
           )}
         </form>
       )}
       {block.value !== undefined && (
-        <label class="tick">
+        <label class="checkbox">
           <input
             type="checkbox"
             checked={block.value}
             onChange={(event) =>
-              change(
-                setBlocked(bucket, event.currentTarget.checked),
-                event.currentTarget.checked ? "The public is kept out." : "A policy may let the public in now.",
+              apply(
+                setPublicAccessBlock(bucket, event.currentTarget.checked),
+                event.currentTarget.checked ? "Public access blocked." : "Public access unblocked.",
               )
             }
           />
-          Keep the public out, whatever the policy says
+          Block public access, regardless of the policy
         </label>
       )}
     </section>
   );
 }
 
-function Versions({ bucket }: { bucket: string }) {
-  const known = useLoad(() => versioning(bucket), ["versioning", bucket]);
-  const [isAsked, setAsked] = useState(false);
-  const isOn = known.value === "Enabled";
-  const act = async () => {
-    await setVersioning(bucket, isOn ? "Suspended" : "Enabled");
-    known.reload();
+function VersioningSettings({ bucket }: { bucket: string }) {
+  const saved = useLoad(() => versioning(bucket), ["versioning", bucket]);
+  const [isConfirming, setConfirming] = useState(false);
+  const isEnabled = saved.value === "Enabled";
+  const onConfirm = async () => {
+    await setVersioning(bucket, isEnabled ? "Suspended" : "Enabled");
+    saved.reload();
   };
   return (
     <section aria-labelledby="versions">
-      <h2 id="versions">Versions</h2>
-      <Failure error={known.error} />
-      {known.value !== undefined && (
-        <p class="tools">
-          <State kind={isOn ? "ok" : "plain"}>{isOn ? "kept" : known.value ? "no longer kept" : "not kept"}</State>
+      <h2 id="versions">Versioning</h2>
+      <ErrorNotice error={saved.error} />
+      {saved.value !== undefined && (
+        <p class="toolbar">
+          <Status kind={isEnabled ? "ok" : "plain"}>
+            {isEnabled ? "enabled" : saved.value ? "suspended" : "disabled"}
+          </Status>
           <span>
-            {isOn ? "Files that are replaced or deleted can be brought back." : "What is replaced or deleted is gone."}
+            {isEnabled
+              ? "Overwritten and deleted files can be restored."
+              : "Overwritten and deleted files cannot be restored."}
           </span>
-          <button type="button" onClick={() => setAsked(true)}>
-            {isOn ? "Stop keeping them" : "Keep versions"}
+          <button type="button" onClick={() => setConfirming(true)}>
+            {isEnabled ? "Suspend versioning" : "Enable versioning"}
           </button>
         </p>
       )}
-      {isAsked && (
-        <Ask
-          title={isOn ? "Stop keeping versions?" : "Keep versions?"}
-          verb={isOn ? "Stop" : "Keep them"}
-          act={act}
-          onClose={() => setAsked(false)}
+      {isConfirming && (
+        <ConfirmDialog
+          title={isEnabled ? "Suspend versioning?" : "Enable versioning?"}
+          confirmLabel={isEnabled ? "Suspend" : "Enable"}
+          onConfirm={onConfirm}
+          onClose={() => setConfirming(false)}
         >
           <p>
-            {isOn
-              ? "Versions that are there stay, and can still be brought back. What is replaced from now on is gone."
-              : "From now on, files that are replaced or deleted stay as older versions. They take room until they are deleted, or until a lifecycle rule removes them."}
+            {isEnabled
+              ? "Existing versions are kept and can still be restored. Files written from now on are lost when they are overwritten or deleted."
+              : "Overwritten and deleted files will be kept as noncurrent versions. They use capacity until you or a lifecycle rule delete them."}
           </p>
-        </Ask>
+        </ConfirmDialog>
       )}
     </section>
   );

@@ -39,10 +39,10 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use tenfour_gateway::http::TlsFiles;
 use tenfour_metadata_client::folder::create_private;
 use tenfour_rdma::{Fabric, Provider};
 use tenfour_report::units::{ByteSize, Period};
+use tenfour_s3::TlsFiles;
 use tenfour_types::HostPort;
 
 /// Replicas of the metadata service: one may be lost.

@@ -7,10 +7,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_gateway::transfer::{
-    AccessError, Authorise, Destination, Digested, ReadError, Sink, Source, SourceError, Stored, Summary,
-    Wanted, WriteError,
-};
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_metadata::{MetadataServer, MetadataServerConfig};
 use tenfour_metadata_client::api::cluster::Heartbeat;
@@ -20,6 +16,10 @@ use tenfour_metadata_client::api::{
 use tenfour_metadata_client::{Metadata, MetadataConfig};
 use tenfour_node::disk::{Faults, FaultyDisk};
 use tenfour_node::{Node, NodeConfig, TargetConfig};
+use tenfour_ops::transfer::{
+    AccessError, Authorise, Destination, Digested, ReadError, Sink, Source, SourceError, Stored, Summary,
+    Wanted, WriteError,
+};
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{Advertised, ClusterKey, Endpoint, Fabric, Provider};
 use tenfour_types::{BucketName, ClusterId, Headers, NodeId, ObjectKey, StripeRow, TargetId};
@@ -299,6 +299,7 @@ impl Body {
     }
 }
 
+#[async_trait::async_trait]
 impl Source for Body {
     fn size(&self) -> u64 {
         self.size

@@ -3,9 +3,9 @@
 use anyhow::{Result, anyhow, bail};
 use std::time::SystemTime;
 use tenfour_daemon::table;
-use tenfour_gateway::ops::dates::{iso_date, read_iso_date};
 use tenfour_metadata_client::backup::{Backup, Chain, Chains};
 use tenfour_node::offline_recovery::Found;
+use tenfour_ops::dates::{iso_date, read_iso_date};
 use tenfour_report::units::{ByteSize, Period, age};
 
 /// Which backups count.

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use tenfour_daemon::config::ClusterSection;
 use tenfour_daemon::local::stopped::StoppedCluster;
-use tenfour_gateway::keys::master::MasterKeys;
+use tenfour_kms::master::MasterKeys;
 use tenfour_metadata::restore::{
     Comparison, ReplicaPlace, RestoreError, Restored, Source, State, Survivor, is_unfounded, is_vacant,
     restore, resume,

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 use tenfour_daemon::report::keys;
-use tenfour_gateway::keys::master::MasterKeys;
+use tenfour_kms::master::MasterKeys;
 use tenfour_metadata::restore::{Comparison, Notable};
 use tenfour_report::units::ByteSize;
 

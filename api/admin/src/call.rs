@@ -1,0 +1,145 @@
+//! A call as those who answer it see it.
+
+use crate::answer::ApiError;
+use crate::service::Service;
+use hyper::header;
+use hyper::http::request::Parts;
+use std::collections::HashMap;
+use std::sync::Arc;
+use tenfour_access::{Context, Identity, Session};
+use tenfour_ops::dates::iso_date;
+use tenfour_ops::now_ms;
+use tenfour_ops::requester::{Arrival, Requester};
+
+/// Whose call it is, by the version of the API that it names.
+pub(super) fn service(parameters: &Parameters) -> Result<Service, ApiError> {
+    match parameters.get("Version") {
+        Some("2010-05-08") => Ok(Service::Iam),
+        Some("2011-06-15") => Ok(Service::Sts),
+        version => {
+            let action = parameters.get("Action").unwrap_or_default();
+            let text = match version {
+                Some(version) => format!("Could not find operation {action} for version {version}"),
+                None => "The call names no Version: 2010-05-08 is IAM's, 2011-06-15 that of STS.".to_owned(),
+            };
+            Err(ApiError::new("InvalidAction", 400, text))
+        }
+    }
+}
+
+/// A call whose signature was verified, if it has one.
+pub struct Call {
+    /// What is to be done, such as `CreateUser`.
+    pub action: String,
+    /// With what.
+    pub parameters: Parameters,
+    /// Who signed it; `None` when nobody did.
+    pub requester: Option<Requester>,
+    /// The same, with its policies.
+    pub identity: Option<Arc<Identity>>,
+    /// The session, when temporary credentials signed it.
+    pub session: Option<Arc<Session>>,
+    /// How it came.
+    pub arrival: Arrival,
+    /// What conditions of policies may ask about it.
+    pub context: Context,
+}
+
+impl Call {
+    /// Who asks; an error when nobody signed.
+    pub fn signer(&self) -> Result<(&Requester, &Arc<Identity>), ApiError> {
+        self.requester.as_ref().zip(self.identity.as_ref()).ok_or_else(|| {
+            let text = "Request is missing Authentication Token";
+            ApiError::new("MissingAuthenticationToken", 403, text)
+        })
+    }
+}
+
+/// The names and values of a call. Of a name that stands twice, the first value counts.
+///
+/// Finding one takes no longer when there are thousands: strangers can send such calls.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Parameters(HashMap<String, String>);
+
+impl FromIterator<(String, String)> for Parameters {
+    fn from_iter<I: IntoIterator<Item = (String, String)>>(pairs: I) -> Self {
+        let mut known = HashMap::new();
+        for (name, value) in pairs {
+            known.entry(name).or_insert(value);
+        }
+        Self(known)
+    }
+}
+
+impl Parameters {
+    /// The value of a name, unless it is empty.
+    pub fn get(&self, name: &str) -> Option<&str> {
+        self.given(name).filter(|value| !value.is_empty())
+    }
+
+    /// The value of a name, also an empty one.
+    pub fn given(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+
+    /// The value of a name that has to be there.
+    pub fn required(&self, name: &str) -> Result<&str, ApiError> {
+        self.get(name).ok_or_else(|| {
+            let text = format!(
+                "1 validation error detected: Value at '{name}' failed to satisfy constraint: Member must not be null"
+            );
+            ApiError::new("ValidationError", 400, text)
+        })
+    }
+
+    /// The members of a list: `Name.member.1`, `Name.member.2` and so on.
+    pub fn list(&self, name: &str) -> Vec<&str> {
+        let member = |index: usize| self.get(&format!("{name}.member.{index}"));
+        (1..).map_while(member).collect()
+    }
+
+    /// A field of the structures in a list: that of `Name.member.1.Field`, and so on, up to the first that has none.
+    pub fn structures<const N: usize>(&self, name: &str, fields: [&str; N]) -> Vec<[Option<&str>; N]> {
+        let member = |index: usize| {
+            let values = fields.map(|field| self.given(&format!("{name}.member.{index}.{field}")));
+            values.iter().any(Option::is_some).then_some(values)
+        };
+        (1..).map_while(member).collect()
+    }
+}
+
+/// What is known of every call.
+pub(super) fn context(parts: &Parts, arrival: &Arrival) -> Context {
+    let now_ms = now_ms();
+    let mut context = Context::default();
+    if let Some(address) = arrival.address {
+        context.add("aws:SourceIp", address.to_canonical().to_string());
+    }
+    if let Some(region) = &arrival.region {
+        context.add("aws:RequestedRegion", &**region);
+    }
+    context.add("aws:SecureTransport", arrival.is_tls.to_string());
+    context.add("aws:CurrentTime", iso_date(now_ms));
+    context.add("aws:EpochTime", (now_ms / 1000).to_string());
+    for (name, header) in [("aws:UserAgent", header::USER_AGENT), ("aws:Referer", header::REFERER)] {
+        if let Some(value) = parts.headers.get(header).and_then(|value| value.to_str().ok()) {
+            context.add(name, value);
+        }
+    }
+    context
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_end_where_a_number_is_left_out_and_the_first_value_counts() {
+        let pairs =
+            [("L.member.1", "a"), ("L.member.2", "b"), ("L.member.1", "c"), ("L.member.4", "d"), ("E", "")];
+        let call: Parameters =
+            pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).into_iter().collect();
+        assert_eq!(call.list("L"), ["a", "b"]);
+        assert_eq!((call.get("E"), call.given("E"), call.given("F")), (None, Some(""), None));
+    }
+}

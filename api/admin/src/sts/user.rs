@@ -1,0 +1,97 @@
+//! What users ask about themselves, and for themselves.
+
+use super::super::Api;
+use super::super::answer::{ApiError, Xml};
+use super::super::call::Call;
+use super::super::caller;
+use super::asked::{self, Tags};
+use super::assume::policies;
+use super::issue::{self, Wanted};
+use tenfour_access::session::{SessionOf, UNAUTHORIZED_NAME};
+use tenfour_access::{ACCOUNT, PrincipalKind};
+use tenfour_ops::OpError;
+use tenfour_ops::requester::directory;
+
+const SECONDS_MIN: u64 = 900;
+const SECONDS_DEFAULT: u64 = 43_200;
+const SECONDS_MAX: u64 = 129_600;
+/// Longest session of root.
+const ROOT_SECONDS_MAX: u64 = 3600;
+
+/// `GetCallerIdentity`: whoever has credentials may ask that.
+pub fn caller(call: &Call) -> Result<Xml, ApiError> {
+    let (_, identity) = call.signer()?;
+    let principal = &identity.principal;
+    Ok(Xml::default().text("Arn", &principal.arn).text("UserId", &principal.id).text("Account", ACCOUNT))
+}
+
+/// `GetAccessKeyInfo`: every key is of the one account.
+pub fn access_key_info(call: &Call) -> Result<Xml, ApiError> {
+    call.signer()?;
+    call.parameters.required("AccessKeyId")?;
+    Ok(Xml::default().text("Account", ACCOUNT))
+}
+
+/// For how long credentials are wanted, by who has an access key of its own.
+fn seconds(call: &Call) -> Result<u64, ApiError> {
+    let (_, identity) = call.signer()?;
+    if call.session.is_some() {
+        let text = format!("Cannot call {} with session credentials", call.action);
+        return Err(ApiError::new("AccessDenied", 403, text));
+    }
+    let is_root = identity.principal.kind == PrincipalKind::Root;
+    let most = if is_root { ROOT_SECONDS_MAX } else { SECONDS_MAX };
+    Ok(asked::seconds(&call.parameters, SECONDS_DEFAULT, SECONDS_MIN..=SECONDS_MAX)?.min(most))
+}
+
+/// `GetSessionToken`: the same user, for some time.
+pub async fn session(api: &Api, call: &Call) -> Result<Xml, ApiError> {
+    let (requester, _) = call.signer()?;
+    let seconds = seconds(call)?;
+    if call.parameters.get("SerialNumber").is_some() || call.parameters.get("TokenCode").is_some() {
+        let text = "MultiFactorAuthentication failed with invalid MFA one time pass code.";
+        return Err(ApiError::new("AccessDenied", 403, text));
+    }
+    let (config, keys) = issue::newest(api.backend()).await?;
+    let secret_digest = keys.digest(requester.secret_key());
+    let of = SessionOf::User { access_key: requester.access_key.clone(), secret_digest };
+    let wanted = Wanted { of, seconds, policies: Vec::new(), context: Vec::new() };
+    Ok(Xml::default().element("Credentials", issue::issue(&config, &keys, wanted)?.credentials))
+}
+
+/// `GetFederationToken`: somebody else, who may do what the user may and the call's policies allow.
+pub async fn federation(api: &Api, call: &Call) -> Result<Xml, ApiError> {
+    const ACTION: &str = "sts:GetFederationToken";
+    let (requester, _) = call.signer()?;
+    let seconds = seconds(call)?;
+    let name = asked::name(&call.parameters, "Name", 2..=32)?;
+    let tags = Tags::read(&call.parameters)?;
+    let (config, keys) = issue::newest(api.backend()).await?;
+    let (arn, id) = (format!("arn:aws:sts::{ACCOUNT}:federated-user/{name}"), format!("{ACCOUNT}:{name}"));
+    let identity = requester.identity(&config).map_err(OpError::from)?;
+    let mut request = caller::context(call, &directory(&config), &identity.principal);
+    tags.ask(&mut request);
+    let (policies, mut context) = (policies(&config, &call.parameters)?, tags.of_session(&[])?);
+    if let Err(denial) = caller::authorise(call, &identity, ACTION, &arn, &request) {
+        // A user with buckets needs no policy to delegate part of its own rights. It chooses the name, so that must not add any.
+        if policies.is_empty() || requester.may(&config, ACTION, &arn).is_err() {
+            return Err(denial);
+        }
+        context.push((UNAUTHORIZED_NAME.to_owned(), "true".to_owned()));
+    }
+    // Session tags override the user's own, so they always need a policy.
+    if !tags.all.is_empty() {
+        caller::authorise(call, &identity, "sts:TagSession", &arn, &request)?;
+    }
+    let secret_digest = keys.digest(requester.secret_key());
+    let of = SessionOf::Federated {
+        access_key: requester.access_key.clone(),
+        secret_digest,
+        name: name.to_owned(),
+    };
+    let issued = issue::issue(&config, &keys, Wanted { of, seconds, policies, context })?;
+    Ok(Xml::default()
+        .element("Credentials", issued.credentials)
+        .element("FederatedUser", Xml::default().text("FederatedUserId", id).text("Arn", arn))
+        .text("PackedPolicySize", issued.packed.to_string()))
+}

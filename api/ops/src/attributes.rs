@@ -1,0 +1,369 @@
+//! What a version has beside its bytes and may change later: tags, retention, a legal hold, its storage class. Clients give it in headers,
+//! and it travels among those that an object keeps until it is stored.
+
+use crate::dates::{iso_date, read_iso_date};
+use crate::refusal::Refusal;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use tenfour_types::level::VERSIONS;
+use tenfour_types::{Attributes, Encryption, Headers, Level, Retention, RetentionMode, VersionId};
+use thiserror::Error;
+
+/// Tags, as a query.
+pub const TAGGING: &str = "x-amz-tagging";
+/// `GOVERNANCE` or `COMPLIANCE`.
+pub const LOCK_MODE: &str = "x-amz-object-lock-mode";
+/// Until when the version is retained.
+pub const LOCK_UNTIL: &str = "x-amz-object-lock-retain-until-date";
+/// `ON` or `OFF`.
+pub const LEGAL_HOLD: &str = "x-amz-object-lock-legal-hold";
+/// The class, as the client calls it.
+pub const STORAGE_CLASS: &str = "x-amz-storage-class";
+/// Which version it is.
+const VERSION_ID: &str = "x-amz-version-id";
+/// How many tags it has.
+const TAGGING_COUNT: &str = "x-amz-tagging-count";
+/// Whose it is, and its access control list. Clients ask for that in headers of other names, and none can send this one: it is not among those
+/// that objects keep.
+const LIST: &str = "x-amz-access-control-policy";
+/// How its bytes are encrypted, with its wrapped key. No client can send this one either.
+const ENCRYPTION: &str = "x-tenfour-encryption";
+/// The key of SSE-KMS as the client named it, which an upload's parts are judged by. Objects do not keep it, and no client can send it.
+const KEY_NAME: &str = "x-tenfour-encryption-key-name";
+const NAMES: [&str; 5] = [TAGGING, LOCK_MODE, LOCK_UNTIL, LEGAL_HOLD, STORAGE_CLASS];
+
+/// The class of an object whose client named none.
+pub const STANDARD: &str = "STANDARD";
+/// Classes that clients may name: all of them are served alike. Those of archives are refused, since clients do not read from them at once.
+const CLASSES: [&str; 7] = [
+    STANDARD,
+    "REDUCED_REDUNDANCY",
+    "STANDARD_IA",
+    "ONEZONE_IA",
+    "INTELLIGENT_TIERING",
+    "GLACIER_IR",
+    "EXPRESS_ONEZONE",
+];
+
+/// Most tags of an object, and of a bucket (the S3 limits).
+pub const OBJECT_TAGS_MAX: usize = 10;
+/// See [`OBJECT_TAGS_MAX`].
+pub const BUCKET_TAGS_MAX: usize = 50;
+const TAG_NAME_MAX: usize = 128;
+const TAG_VALUE_MAX: usize = 256;
+
+/// Whether a header of this lower-case name is one of these.
+pub fn is_attribute(name: &str) -> bool {
+    NAMES.contains(&name)
+}
+
+/// Takes them out of the headers that an object keeps. Those that none can have are left out: whoever takes headers from a client has
+/// [checked](check) them. How the object is encrypted always stays: nobody could read it else.
+pub fn split(mut headers: Headers) -> (Headers, Attributes) {
+    let attributes = check(&headers).unwrap_or_else(|_| Attributes {
+        encryption: encryption(&headers).map(Box::new),
+        ..Attributes::default()
+    });
+    let is_header = |name: &str| !is_attribute(name) && ![LIST, ENCRYPTION, KEY_NAME].contains(&name);
+    headers.0.retain(|(name, _)| is_header(name));
+    (headers, attributes)
+}
+
+/// Says to whom a new object belongs, and which grants its list has.
+pub fn put_list(headers: &mut Headers, owner: String, grants: Option<String>) {
+    let list = serde_json::json!([owner, grants]).to_string();
+    headers.0.retain(|(name, _)| name != LIST);
+    headers.0.push((LIST.to_owned(), list));
+}
+
+/// Says to whom a new object belongs, if that was not said yet.
+pub fn put_owner(headers: &mut Headers, owner: Option<&str>) {
+    if let Some(owner) = owner.filter(|_| headers.get(LIST).is_none()) {
+        put_list(headers, owner.to_owned(), None);
+    }
+}
+
+/// Says how a new object is encrypted.
+pub fn put_encryption(headers: &mut Headers, encryption: &Encryption) {
+    let Encryption { kind, data_key, key_id, context, bucket_key } = encryption;
+    let text = serde_json::json!([kind, BASE64.encode(data_key), key_id, context, bucket_key]).to_string();
+    headers.0.retain(|(name, _)| name != ENCRYPTION);
+    headers.0.push((ENCRYPTION.to_owned(), text));
+}
+
+/// How an object that headers speak of is encrypted.
+pub fn encryption(headers: &Headers) -> Option<Encryption> {
+    let (kind, data_key, key_id, context, bucket_key): (_, String, _, _, _) =
+        serde_json::from_str(headers.get(ENCRYPTION)?).ok()?;
+    Some(Encryption { kind, data_key: BASE64.decode(data_key).ok()?, key_id, context, bucket_key })
+}
+
+/// Says how the client named the key.
+pub fn put_key_name(headers: &mut Headers, named: &str) {
+    headers.0.retain(|(name, _)| name != KEY_NAME);
+    headers.0.push((KEY_NAME.to_owned(), named.to_owned()));
+}
+
+/// How the client named the key, if it named one.
+pub fn key_name(headers: &Headers) -> Option<&str> {
+    headers.get(KEY_NAME)
+}
+
+/// Refuses them while older processes of the cluster would take them for headers.
+pub fn admit(headers: &Headers, level: Level) -> Result<(), NotYet> {
+    let has_some = || split(headers.clone()).1 != Attributes::default();
+    let is_some = |name: &str| is_attribute(name) || name == ENCRYPTION;
+    if level < VERSIONS && headers.0.iter().any(|(name, _)| is_some(name)) && has_some() {
+        return Err(NotYet { needed: VERSIONS, level });
+    }
+    Ok(())
+}
+
+/// The cluster is being upgraded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[error(
+    "Tags, locks, storage classes and encryption need level {needed}, and the cluster is at level {level} while it is upgraded: send the request without them, or later."
+)]
+pub struct NotYet {
+    needed: Level,
+    level: Level,
+}
+
+/// Puts them back.
+pub fn join(mut headers: Headers, attributes: &Attributes) -> Headers {
+    let mut add = |name: &str, value: String| headers.0.push((name.to_owned(), value));
+    if !attributes.tags.is_empty() {
+        add(TAGGING, tag_query(&attributes.tags));
+    }
+    if let Some(Retention { mode, until_ms }) = attributes.retention {
+        add(LOCK_MODE, mode_name(mode).to_owned());
+        add(LOCK_UNTIL, iso_date(until_ms));
+    }
+    if attributes.legal_hold || attributes.hold_was_set {
+        add(LEGAL_HOLD, hold_name(attributes.legal_hold).to_owned());
+    }
+    if let Some(class) = &attributes.storage_class {
+        add(STORAGE_CLASS, class.clone());
+    }
+    if let Some(owner) = attributes.owner() {
+        put_list(&mut headers, owner.to_owned(), attributes.grants().map(str::to_owned));
+    }
+    if let Some(encryption) = &attributes.encryption {
+        put_encryption(&mut headers, encryption);
+    }
+    headers
+}
+
+/// What answers say of a version, as headers; of its tags their number.
+pub fn told(attributes: &Attributes, version_id: Option<VersionId>) -> Vec<(&'static str, String)> {
+    let Attributes { tags, retention, legal_hold, storage_class, hold_was_set, .. } = attributes;
+    let lock = retention.map(|Retention { mode, until_ms }| {
+        [(LOCK_MODE, mode_name(mode).to_owned()), (LOCK_UNTIL, iso_date(until_ms))]
+    });
+    let others = [
+        version_id.map(|id| (VERSION_ID, id.to_string())),
+        (!tags.is_empty()).then(|| (TAGGING_COUNT, tags.len().to_string())),
+        storage_class.clone().map(|class| (STORAGE_CLASS, class)),
+        (*legal_hold || *hold_was_set).then(|| (LEGAL_HOLD, hold_name(*legal_hold).to_owned())),
+    ];
+    others.into_iter().flatten().chain(lock.into_iter().flatten()).collect()
+}
+
+/// The attributes among headers, if they can be so.
+pub fn check(headers: &Headers) -> Result<Attributes, Refusal> {
+    let retention = match (headers.get(LOCK_MODE), headers.get(LOCK_UNTIL)) {
+        (None, None) => None,
+        (Some(mode), Some(until)) => Some(Retention { mode: read_mode(mode)?, until_ms: read_date(until)? }),
+        _ => {
+            let text = format!("{LOCK_UNTIL} and {LOCK_MODE} must both be supplied");
+            return Err(Refusal::new("InvalidArgument", text));
+        }
+    };
+    let hold = headers.get(LEGAL_HOLD).map(read_hold).transpose()?;
+    let class = headers.get(STORAGE_CLASS).filter(|class| *class != STANDARD);
+    if class.is_some_and(|class| !CLASSES.contains(&class)) {
+        let text =
+            format!("The storage class you specified is not valid: choose one of {}.", CLASSES.join(", "));
+        return Err(Refusal::new("InvalidStorageClass", text));
+    }
+    let tags = headers.get(TAGGING).map(read_tags).transpose()?.unwrap_or_default();
+    let storage_class = class.map(str::to_owned);
+    let list = headers.get(LIST).and_then(|text| serde_json::from_str(text).ok());
+    let (owner, grants) = list.unwrap_or_default();
+    let mut attributes = Attributes {
+        tags,
+        retention,
+        legal_hold: hold.unwrap_or(false),
+        storage_class,
+        hold_was_set: hold.is_some(),
+        encryption: encryption(headers).map(Box::new),
+        ..Attributes::default()
+    };
+    attributes.set_access(owner, grants);
+    Ok(attributes)
+}
+
+/// Whether headers ask for a lock.
+pub fn ask_for_lock(headers: &Headers) -> bool {
+    [LOCK_MODE, LOCK_UNTIL, LEGAL_HOLD].iter().any(|name| headers.get(name).is_some())
+}
+
+/// The name of a mode.
+pub fn mode_name(mode: RetentionMode) -> &'static str {
+    match mode {
+        RetentionMode::Governance => "GOVERNANCE",
+        RetentionMode::Compliance => "COMPLIANCE",
+    }
+}
+
+/// A mode by its name.
+pub fn read_mode(name: &str) -> Result<RetentionMode, Refusal> {
+    match name {
+        "GOVERNANCE" => Ok(RetentionMode::Governance),
+        "COMPLIANCE" => Ok(RetentionMode::Compliance),
+        _ => Err(Refusal::new("InvalidArgument", "Unknown wormMode directive.")),
+    }
+}
+
+/// How a legal hold is told.
+pub fn hold_name(is_held: bool) -> &'static str {
+    if is_held { "ON" } else { "OFF" }
+}
+
+/// Whether a legal hold is on.
+pub fn read_hold(status: &str) -> Result<bool, Refusal> {
+    match status {
+        "ON" => Ok(true),
+        "OFF" => Ok(false),
+        _ => Err(Refusal::new("InvalidArgument", "Legal Hold must be either of 'ON' or 'OFF'")),
+    }
+}
+
+fn read_date(text: &str) -> Result<u64, Refusal> {
+    let ms = read_iso_date(text);
+    let text = "The retain until date must be provided in ISO 8601 format";
+    ms.ok_or_else(|| Refusal::new("InvalidArgument", text))
+}
+
+/// Tags as a query: `name=value&…`.
+pub fn tag_query(tags: &[(String, String)]) -> String {
+    form_urlencoded::Serializer::new(String::new()).extend_pairs(tags).finish()
+}
+
+fn read_tags(query: &str) -> Result<Vec<(String, String)>, Refusal> {
+    let pairs = form_urlencoded::parse(query.as_bytes());
+    let tags: Vec<_> = pairs.map(|(name, value)| (name.into_owned(), value.into_owned())).collect();
+    if (1..tags.len()).any(|at| is_repeated(&tags, at)) {
+        let text = "The header 'x-amz-tagging' shall be encoded as UTF-8 then URLEncoded URL query parameters without tag name duplicates.";
+        return Err(Refusal::new("InvalidArgument", text));
+    }
+    check_tags(&tags, OBJECT_TAGS_MAX)?;
+    Ok(tags)
+}
+
+/// Refuses tags that S3 does not allow.
+pub fn check_tags(tags: &[(String, String)], most: usize) -> Result<(), Refusal> {
+    if tags.len() > most {
+        let what = if most == OBJECT_TAGS_MAX { "Object tags" } else { "Bucket tag count" };
+        let text = format!("{what} cannot be greater than {most}");
+        return Err(Refusal::new("InvalidTag", text).with_status(400));
+    }
+    for (at, (name, value)) in tags.iter().enumerate() {
+        let is_allowed = |letter: char| letter.is_alphanumeric() || " +-=._:/@".contains(letter);
+        if name.is_empty() || name.chars().count() > TAG_NAME_MAX || !name.chars().all(is_allowed) {
+            return Err(invalid_tag("The TagKey you have provided is invalid"));
+        }
+        if value.chars().count() > TAG_VALUE_MAX || !value.chars().all(is_allowed) {
+            return Err(invalid_tag("The TagValue you have provided is invalid"));
+        }
+        if name.starts_with("aws:") {
+            return Err(invalid_tag("System tags cannot be added/updated by requester"));
+        }
+        if is_repeated(tags, at) {
+            return Err(invalid_tag("Cannot provide multiple Tags with the same key"));
+        }
+    }
+    Ok(())
+}
+
+/// Whether an earlier tag has this one's name.
+fn is_repeated(tags: &[(String, String)], at: usize) -> bool {
+    let name = tags.get(at).map(|(name, _)| name);
+    tags.iter().take(at).any(|(known, _)| Some(known) == name)
+}
+
+fn invalid_tag(text: &'static str) -> Refusal {
+    Refusal::new("InvalidTag", text).with_status(400)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(given: &[(&str, &str)]) -> Headers {
+        Headers(given.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect())
+    }
+
+    #[test]
+    fn attributes_leave_the_headers_and_come_back() {
+        let given = headers(&[
+            ("content-type", "text/plain"),
+            (TAGGING, "a=1&b+c=%C3%A4"),
+            (LOCK_MODE, "GOVERNANCE"),
+            (LOCK_UNTIL, "2030-01-02T03:04:05Z"),
+            (LEGAL_HOLD, "ON"),
+            (STORAGE_CLASS, "STANDARD_IA"),
+        ]);
+        let (kept, attributes) = split(given);
+        assert_eq!(kept, headers(&[("content-type", "text/plain")]));
+        assert_eq!(attributes.tags, [("a".to_owned(), "1".to_owned()), ("b c".to_owned(), "ä".to_owned())]);
+        assert_eq!(split(join(kept.clone(), &attributes)), (kept, attributes));
+        assert_eq!(split(headers(&[(STORAGE_CLASS, STANDARD)])).1, Attributes::default());
+
+        let mut given = headers(&[("content-type", "text/plain")]);
+        put_list(&mut given, "alice".into(), Some("[]".into()));
+        put_owner(&mut given, Some("bob"));
+        let (kept, attributes) = split(given);
+        assert_eq!((attributes.owner(), attributes.grants()), (Some("alice"), Some("[]")));
+        assert_eq!(split(join(kept.clone(), &attributes)), (kept, attributes));
+    }
+
+    #[test]
+    fn how_an_object_is_encrypted_travels_with_it_and_no_client_says_it() {
+        let encryption = Encryption {
+            kind: tenfour_types::EncryptionKind::Kms,
+            data_key: vec![0, 1, 255],
+            key_id: "a key".into(),
+            context: Some("{\"a\":\"ä\"}".into()),
+            bucket_key: true,
+        };
+        let mut given = headers(&[("content-type", "text/plain")]);
+        put_encryption(&mut given, &encryption);
+        put_key_name(&mut given, "alias/a key");
+        assert_eq!(key_name(&given), Some("alias/a key"));
+        assert!(admit(&given, Level(2)).is_err() && admit(&given, VERSIONS).is_ok());
+        let (kept, attributes) = split(given);
+        assert_eq!(kept, headers(&[("content-type", "text/plain")]));
+        assert_eq!(attributes.encryption.as_deref(), Some(&encryption));
+        assert_eq!(split(join(kept.clone(), &attributes)), (kept, attributes));
+        assert!(!crate::headers::is_kept(ENCRYPTION));
+
+        let mut odd = headers(&[(TAGGING, "aws:a=1")]);
+        put_encryption(&mut odd, &encryption);
+        assert_eq!(split(odd).1.encryption.as_deref(), Some(&encryption));
+    }
+
+    #[test]
+    fn what_s3_does_not_allow_is_refused() {
+        let code = |name, value: &str| check(&headers(&[(name, value)])).unwrap_err().code().to_owned();
+        assert_eq!(code(LOCK_MODE, "GOVERNANCE"), "InvalidArgument");
+        assert_eq!(code(LEGAL_HOLD, "on"), "InvalidArgument");
+        assert_eq!(code(STORAGE_CLASS, "DEEP_ARCHIVE"), "InvalidStorageClass");
+        assert_eq!(code(TAGGING, "a=1&a=2"), "InvalidArgument");
+        assert_eq!(code(TAGGING, "aws:a=1"), "InvalidTag");
+        assert_eq!(code(TAGGING, "a=%3C"), "InvalidTag");
+        assert_eq!(code(TAGGING, &format!("{}=1", "x".repeat(129))), "InvalidTag");
+        let many: Vec<String> = (0..11).map(|number| format!("k{number}=v")).collect();
+        assert_eq!(code(TAGGING, &many.join("&")), "InvalidTag");
+    }
+}

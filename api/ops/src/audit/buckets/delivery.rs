@@ -1,0 +1,185 @@
+//! Stores what was gathered: by the pipelines that store everything, in the name of the bucket's owner.
+
+use super::{BucketLogs, LogKeys, LogTarget, Series, Waiting};
+use crate::dates::date;
+use crate::encryption::Encrypting;
+use crate::requester::LogDelivery;
+use crate::transfer::{
+    AccessError, Authorise, Destination, Digested, Source, SourceError, Summary, WriteError,
+};
+use crate::{Backend, OpError, now_ms};
+use std::time::Duration;
+use tenfour_access::ACCOUNT;
+use tenfour_metadata_client::api::{Bucket, Config, Precondition};
+use tenfour_types::{BucketName, Headers, ObjectKey};
+use time::format_description::BorrowedFormatItem;
+use time::macros::format_description;
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+/// What was gathered is stored so often, unless said otherwise.
+pub const DELIVER_EVERY: Duration = Duration::from_mins(5);
+
+const FOLDERS: &[BorrowedFormatItem<'_>] = format_description!("[year]/[month]/[day]");
+const TIME: &[BorrowedFormatItem<'_>] = format_description!("[year]-[month]-[day]-[hour]-[minute]-[second]");
+
+/// Stores logs each time that much has been gathered or so much time has passed, and a last time when it is told to end.
+pub async fn deliver(
+    backend: &dyn Backend,
+    logs: &BucketLogs,
+    region: &str,
+    every: Duration,
+    is_ending: &Notify,
+) {
+    loop {
+        let is_last = tokio::select! {
+            () = sleep(every) => false,
+            () = logs.0.is_due.notified() => false,
+            () = is_ending.notified() => true,
+        };
+        logs.store(backend, region).await;
+        if is_last {
+            return;
+        }
+    }
+}
+
+impl BucketLogs {
+    /// Stores all that was gathered. What cannot be stored now is kept for the next time, if that can help.
+    pub async fn store(&self, backend: &dyn Backend, region: &str) {
+        let Waiting { series, dropped, .. } = std::mem::take(&mut *self.0.waiting.lock());
+        if dropped > 0 {
+            tracing::warn!(
+                lines = dropped,
+                "requests are missing in the logs of buckets: there were too many at once"
+            );
+        }
+        for (series, text) in series {
+            let Some(key) = series.key(region, now_ms()) else {
+                self.drop_lines(&text);
+                continue;
+            };
+            match series.store(backend, key, &text).await {
+                Ok(()) => {}
+                Err(WriteError::Access(error)) => {
+                    self.drop_lines(&text);
+                    let (source, target) = (&series.source, &series.target.bucket);
+                    tracing::warn!(%source, target, %error, "the log of a bucket is lost: it may not be stored where its owner wants it");
+                }
+                Err(error) => {
+                    tracing::info!(source = %series.source, %error, "the log of a bucket is stored later");
+                    self.gather(series, &text);
+                }
+            }
+        }
+    }
+}
+
+impl LogTarget {
+    /// A new key for logs of `source`. `None` if the prefix is too long.
+    pub fn key(&self, source: &BucketName, region: &str, at_ms: u64) -> Option<ObjectKey> {
+        let at = date(at_ms);
+        let (time, unique) = (at.format(TIME).ok()?, rand::random::<u64>());
+        let folders = match self.keys {
+            LogKeys::Unsaid | LogKeys::Simple => String::new(),
+            LogKeys::ByEventTime | LogKeys::ByDeliveryTime => {
+                format!("{ACCOUNT}/{region}/{source}/{}/", at.format(FOLDERS).ok()?)
+            }
+        };
+        ObjectKey::new(&format!("{}{folders}{time}-{unique:016X}", self.prefix)).ok()
+    }
+}
+
+impl Series {
+    fn key(&self, region: &str, now_ms: u64) -> Option<ObjectKey> {
+        const DAY_MS: u64 = 86_400_000;
+        self.target.key(&self.source, region, self.day.map_or(now_ms, |day| day * DAY_MS))
+    }
+
+    async fn store(&self, backend: &dyn Backend, key: ObjectKey, text: &str) -> Result<(), WriteError> {
+        let mut headers = Headers(vec![("content-type".to_owned(), "text/plain".to_owned())]);
+        let target = BucketName::new(&self.target.bucket).map_err(|_| AccessError::NoSuchBucket)?;
+        let encrypting = Encrypting::by_default(backend, &target).await.map_err(|error| match error {
+            OpError::Write(error) => error,
+            error => WriteError::Metadata(error.to_string()),
+        })?;
+        encrypting.mark(&mut headers);
+        let who = Deliverer { series: self, target, key: key.clone() };
+        let to = Destination::Object { key, headers, precondition: Precondition::None };
+        let mut text = Text { rest: text.as_bytes(), size: text.len() as u64 };
+        encrypting.store(backend, &who, to, &mut text).await.map(drop)
+    }
+}
+
+/// May store logs where the owner of the bucket that they are of has a bucket, unless its policy denies that.
+struct Deliverer<'a> {
+    series: &'a Series,
+    target: BucketName,
+    key: ObjectKey,
+}
+
+impl Authorise for Deliverer<'_> {
+    fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
+        let target = config.buckets.get(&self.target);
+        let target = target.ok_or(AccessError::NoSuchBucket)?;
+        let is_denied =
+            LogDelivery::of(config, &self.series.source, target, &self.key) == LogDelivery::Denied;
+        if target.owner == self.series.owner && !is_denied {
+            Ok(target.clone())
+        } else {
+            Err(AccessError::Denied)
+        }
+    }
+
+    fn bucket_name(&self) -> Option<&BucketName> {
+        Some(&self.target)
+    }
+}
+
+struct Text<'a> {
+    rest: &'a [u8],
+    size: u64,
+}
+
+#[async_trait::async_trait]
+impl Source for Text<'_> {
+    fn size(&self) -> u64 {
+        self.size
+    }
+
+    async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError> {
+        let (now, rest) = self.rest.split_at(self.rest.len().min(into.len()));
+        into[..now.len()].copy_from_slice(now);
+        self.rest = rest;
+        Ok(now.len())
+    }
+
+    async fn finish(&mut self, digested: Digested) -> Result<Summary, SourceError> {
+        Ok(Summary { etag: digested.etag, checksums: Vec::new() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_those_of_amazon_s_logs() {
+        let key = |keys, day| {
+            let target = LogTarget { bucket: "logs".into(), prefix: "p/".into(), keys };
+            let series =
+                Series { source: BucketName::new("photos").unwrap(), owner: "a".into(), target, day };
+            let key = series.key("us-east-1", 784_111_777_000).unwrap();
+            let (known, unique) = key.as_str().rsplit_once('-').unwrap();
+            assert!(unique.len() == 16 && unique.chars().all(|next| next.is_ascii_hexdigit()), "{unique}");
+            known.to_owned()
+        };
+        assert_eq!(key(LogKeys::Simple, None), "p/1994-11-06-08-49-37");
+        let folders = "p/000000000000/us-east-1/photos";
+        assert_eq!(key(LogKeys::ByDeliveryTime, None), format!("{folders}/1994/11/06/1994-11-06-08-49-37"));
+        assert_eq!(
+            key(LogKeys::ByEventTime, Some(9074)),
+            format!("{folders}/1994/11/05/1994-11-05-00-00-00")
+        );
+    }
+}

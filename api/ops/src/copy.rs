@@ -1,0 +1,300 @@
+//! Copies: an object (or a range of one) read by the GET pipeline and written by the PUT pipeline, stripe by stripe.
+//!
+//! A copy rewrites the bytes: it may land in another metadata group, whose stripes are its own. What is read was verified
+//! against its digests, and is hashed again on its way, so the copy's ETag and checksums are computed, never taken over.
+//!
+//! A copy is the one request that holds memory of the one pipeline while it waits for memory of the other. So there are
+//! only as many copies at once as can all hold what they need, and the first stripe is gathered, and its memory given
+//! back, before the PUT pipeline takes any.
+
+use crate::checksum::Hashers;
+use crate::conditions::{Conditions, Verdict};
+use crate::encryption::{Encrypting, Sought, unlock};
+use crate::facts;
+use crate::reading::open;
+use crate::requester::Wants;
+use crate::transfer::{
+    Destination, Digested, ReadError, Sink, Source, SourceError, Stored, Summary, Wanted, WriteError,
+};
+use crate::{Backend, OpError};
+use bytes::Bytes;
+use std::time::Duration;
+use tenfour_kms::CustomerKey;
+use tenfour_metadata_client::api::index::EventKind;
+use tenfour_types::Scaled;
+use tenfour_types::limits::{PUT_BYTES_MAX, STRIPE_DATA_BYTES_MAX};
+use tenfour_types::{Attributes, ChecksumKind, Manifest, ObjectKey, VersionId, VersionRef};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::timeout;
+
+/// Copies at once, at most.
+const COPIES_MAX: usize = 4;
+/// The pipelines' memory must be so large for each of them: a stripe that is read and two that are written, with room.
+const COPY_MEMORY_BYTES: usize = 48 << 20;
+/// A copy waits so long for its turn.
+const COPY_WAIT: Duration = Duration::from_secs(15);
+
+/// What is copied.
+#[derive(Clone)]
+pub struct Origin {
+    /// Who wants it, from which bucket.
+    pub wants: Wants,
+    /// Its key.
+    pub key: ObjectKey,
+    /// Which version; `None` for the current one.
+    pub version: Option<VersionRef>,
+    /// All of it, or a range.
+    pub wanted: Wanted,
+    /// What it is bound to.
+    pub conditions: Conditions,
+    /// The key that the client sends for it (SSE-C).
+    pub customer: Option<CustomerKey>,
+}
+
+impl Origin {
+    /// The tags that the source has now. Empty if it cannot be read: the copy itself reports why.
+    pub async fn tags(&self, backend: &dyn Backend) -> Vec<(String, String)> {
+        let source = open(backend, &self.wants, &self.key, self.version, Wanted::Head).await;
+        source.map(|source| source.attributes.tags).unwrap_or_default()
+    }
+}
+
+/// The request for a copy that takes these tags from its source. Conditions see them instead of the ignored `x-amz-tagging` header.
+pub fn with_source_tags(wants: &Wants, tags: &[(String, String)]) -> Wants {
+    wants.replacing(&["s3:requestobjecttag"], facts::of_tags(tags.iter().cloned()))
+}
+
+/// Where to, and which checksums are to be kept of it.
+pub struct Target {
+    /// An object or a part.
+    pub destination: Destination,
+    /// Kinds of checksums.
+    pub kept: Vec<ChecksumKind>,
+}
+
+/// The copies that run.
+pub struct Copies {
+    free: Semaphore,
+    wait: Duration,
+}
+
+impl Copies {
+    /// As many as pipelines with so much memory can do at once.
+    pub fn new(memory_bytes: usize) -> Self {
+        let at_once = (memory_bytes / COPY_MEMORY_BYTES).clamp(1, COPIES_MAX);
+        Self { free: Semaphore::new(at_once), wait: COPY_WAIT.scaled() }
+    }
+
+    async fn turn(&self) -> Result<SemaphorePermit<'_>, OpError> {
+        let turn = timeout(self.wait, self.free.acquire()).await;
+        turn.ok().and_then(Result::ok).ok_or(OpError::Write(WriteError::Overloaded))
+    }
+
+    /// Copies; `target` decides by the origin's manifest and attributes. Says which version was read, too, where versions have ids.
+    pub async fn run<F>(
+        &self,
+        backend: &dyn Backend,
+        origin: &Origin,
+        wants: &Wants,
+        encrypting: &Encrypting,
+        target: F,
+    ) -> Result<(Stored, Option<VersionId>), OpError>
+    where
+        F: FnOnce(&Manifest, &Attributes) -> Result<Target, OpError> + Send,
+    {
+        wants.bucket_now(backend).await?;
+        let _turn = self.turn().await?;
+        run(backend, origin, wants, encrypting, target).await
+    }
+}
+
+async fn run<F>(
+    backend: &dyn Backend,
+    origin: &Origin,
+    wants: &Wants,
+    encrypting: &Encrypting,
+    target: F,
+) -> Result<(Stored, Option<VersionId>), OpError>
+where
+    F: FnOnce(&Manifest, &Attributes) -> Result<Target, OpError> + Send,
+{
+    let opened = open(backend, &origin.wants, &origin.key, origin.version, origin.wanted).await;
+    let mut reading = opened.map_err(|error| match error {
+        ReadError::Marker { is_named: true, .. } => {
+            let text =
+                "The source of a copy request may not specifically refer to a delete marker by version id.";
+            OpError::Invalid(text.to_owned())
+        }
+        error => error.into(),
+    })?;
+    unlock(backend, &origin.wants, &mut reading, origin.customer.as_ref(), Sought::Bytes).await?;
+    if origin.conditions.judge(&reading.manifest) != Verdict::Holds {
+        return Err(OpError::PreconditionFailed);
+    }
+    let (first, end) = reading.range;
+    if end - first > PUT_BYTES_MAX {
+        let text = format!(
+            "The specified copy source is larger than the maximum allowable size for a copy source: {PUT_BYTES_MAX}"
+        );
+        return Err(OpError::Invalid(text));
+    }
+    let target = target(&reading.manifest, &reading.attributes)?;
+    let mut source = Relay::new(reading.body, end - first, target.kept);
+    source.gather(STRIPE_DATA_BYTES_MAX).await?;
+    let who = wants.storing(EventKind::Copy);
+    match encrypting.store(backend, &who, target.destination, &mut source).await {
+        Ok(mut stored) => {
+            stored.transports.extend(reading.transports);
+            Ok((stored, reading.version_id))
+        }
+        Err(error) => Err(source.cause_of(error)),
+    }
+}
+
+/// A sink as a source.
+pub struct Relay {
+    from: Box<dyn Sink>,
+    rest: Bytes,
+    size: u64,
+    passed: u64,
+    hashers: Option<Hashers>,
+    failure: Option<ReadError>,
+}
+
+impl Relay {
+    /// Reads `size` bytes from `from`, and computes the checksums of the kinds in `kept`.
+    pub fn new(from: Box<dyn Sink>, size: u64, kept: Vec<ChecksumKind>) -> Self {
+        Self { from, rest: Bytes::new(), size, passed: 0, hashers: Some(Hashers::new(kept)), failure: None }
+    }
+
+    /// The read error behind a failed write, if there was one.
+    pub fn cause_of(self, error: WriteError) -> OpError {
+        self.failure.map_or(error.into(), OpError::Read)
+    }
+
+    /// Takes the first bytes, so many or all, into memory that is not the pipelines'.
+    async fn gather(&mut self, most: usize) -> Result<(), ReadError> {
+        let most = usize::try_from(self.size).unwrap_or(usize::MAX).min(most);
+        let mut first = Vec::with_capacity(most);
+        while first.len() < most {
+            let Some(bytes) = self.from.next().await else { break };
+            first.extend_from_slice(&bytes?);
+        }
+        self.rest = first.into();
+        Ok(())
+    }
+}
+
+#[async_trait::async_trait]
+impl Source for Relay {
+    fn size(&self) -> u64 {
+        self.size
+    }
+
+    async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError> {
+        while self.rest.is_empty() {
+            match self.from.next().await {
+                Some(Ok(bytes)) => self.rest = bytes,
+                Some(Err(error)) => {
+                    self.failure = Some(error);
+                    return Err(SourceError::Truncated);
+                }
+                None if self.passed == self.size => return Ok(0),
+                None => return Err(SourceError::Truncated),
+            }
+        }
+        let taken = self.rest.split_to(self.rest.len().min(into.len()));
+        let (filled, _) = into.split_at_mut(taken.len());
+        filled.copy_from_slice(&taken);
+        if let Some(hashers) = &mut self.hashers {
+            hashers.update(filled);
+        }
+        self.passed += filled.len() as u64;
+        Ok(filled.len())
+    }
+
+    fn wants_crc64(&self) -> bool {
+        self.hashers.as_ref().is_some_and(Hashers::want_crc64)
+    }
+
+    async fn finish(&mut self, digested: Digested) -> Result<Summary, SourceError> {
+        if self.passed != self.size {
+            return Err(SourceError::Truncated);
+        }
+        let hashers = self.hashers.take().ok_or_else(|| SourceError::Malformed("finished twice".into()))?;
+        Ok(Summary { etag: digested.etag, checksums: hashers.finish(&digested) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Pieces(Vec<Result<&'static str, ReadError>>);
+
+    #[async_trait::async_trait]
+    impl Sink for Pieces {
+        async fn next(&mut self) -> Option<Result<Bytes, ReadError>> {
+            (!self.0.is_empty()).then(|| self.0.remove(0).map(|text| Bytes::from_static(text.as_bytes())))
+        }
+    }
+
+    async fn drain(relay: &mut Relay) -> Result<Vec<u8>, SourceError> {
+        let (mut all, mut buffer) = (Vec::new(), [0; 3]);
+        loop {
+            match relay.read(&mut buffer).await? {
+                0 => {
+                    let etag = tenfour_types::ETag { md5: [0; 16], parts: None };
+                    return relay
+                        .finish(Digested { etag, md5: None, crc64: Some(tenfour_erasure::crc64(&all)) })
+                        .await
+                        .map(|_| all);
+                }
+                read => all.extend_from_slice(&buffer[..read]),
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn bytes_are_handed_on_in_order() {
+        let mut relay = Relay::new(Box::new(Pieces(vec![Ok("hello "), Ok(""), Ok("world")])), 11, Vec::new());
+        assert_eq!(drain(&mut relay).await.unwrap(), b"hello world");
+    }
+
+    #[tokio::test]
+    async fn what_was_gathered_first_comes_first() {
+        for most in [0, 1, 8, 100] {
+            let mut relay =
+                Relay::new(Box::new(Pieces(vec![Ok("hello "), Ok("wo"), Ok("rld")])), 11, Vec::new());
+            relay.gather(most).await.unwrap();
+            assert!(relay.rest.len() >= most.min(11));
+            assert_eq!(drain(&mut relay).await.unwrap(), b"hello world");
+        }
+        let mut relay = Relay::new(Box::new(Pieces(vec![Err(ReadError::Overloaded)])), 11, Vec::new());
+        assert!(matches!(relay.gather(9).await, Err(ReadError::Overloaded)));
+    }
+
+    #[tokio::test]
+    async fn copies_take_turns_and_none_waits_for_ever() {
+        let copies = Copies { wait: Duration::from_millis(50), ..Copies::new(COPY_MEMORY_BYTES) };
+        let turn = copies.turn().await.unwrap();
+        assert!(matches!(copies.turn().await, Err(OpError::Write(WriteError::Overloaded))));
+        drop(turn);
+        assert!(copies.turn().await.is_ok());
+        assert_eq!(Copies::new(usize::MAX).free.available_permits(), COPIES_MAX);
+        assert_eq!(Copies::new(0).free.available_permits(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_read_that_fails_or_ends_early_fails_the_copy_and_says_why() {
+        let mut relay = Relay::new(
+            Box::new(Pieces(vec![Ok("hello"), Err(ReadError::Unavailable("x".into()))])),
+            11,
+            Vec::new(),
+        );
+        assert!(drain(&mut relay).await.is_err());
+        assert!(matches!(relay.failure, Some(ReadError::Unavailable(_))));
+        let mut relay = Relay::new(Box::new(Pieces(vec![Ok("hello")])), 11, Vec::new());
+        assert_eq!(drain(&mut relay).await, Err(SourceError::Truncated));
+    }
+}

@@ -1,0 +1,130 @@
+//! Removing objects and versions.
+
+use crate::refusal::Refusal;
+use crate::requester::Wants;
+use crate::retention::{bypassing, has_just_ended};
+use crate::transfer::OpenBucket;
+use crate::{Backend, OpError, actions, facts, now_ms, reading};
+use futures::StreamExt as _;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tenfour_metadata_client::api::IndexCommand;
+use tenfour_metadata_client::api::index::{Conditions, EventKind, IndexDone, NewVersion};
+use tenfour_types::{Attributes, CommandId, ObjectKey, VersionId, VersionRef};
+
+/// Commands of one multi-delete that are on their way at once: metadata batches what arrives together.
+const DELETES_AT_ONCE: usize = 64;
+
+/// What is to be removed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Deletion {
+    /// Its key.
+    pub key: ObjectKey,
+    /// The version that goes for ever; `None`: the object, of which versions stay where they are kept.
+    pub version: Option<VersionRef>,
+    /// What must hold of it.
+    pub conditions: Conditions,
+    /// Retention in governance mode does not hold it.
+    pub bypass_governance: bool,
+}
+
+impl Deletion {
+    /// Removes an object, whatever it is.
+    pub fn of(key: ObjectKey) -> Self {
+        Self { key, version: None, conditions: Conditions::default(), bypass_governance: false }
+    }
+
+    fn command(&self, bucket: &OpenBucket, deleted_ms: u64) -> IndexCommand {
+        let Self { key, version, conditions, bypass_governance } = self.clone();
+        let is_plain =
+            conditions == Conditions { object: conditions.object.clone(), ..Conditions::default() };
+        let leaves_marker = version.is_none() && bucket.has_versions();
+        let kind = if leaves_marker { EventKind::MarkerCreated } else { EventKind::Deleted };
+        let notice = bucket.notice(kind, &key, deleted_ms);
+        // All that there is where none are kept, and what every level understands.
+        if notice.is_none()
+            && !bucket.has_versions()
+            && is_plain
+            && !matches!(version, Some(VersionRef::Id(_)))
+        {
+            return IndexCommand::DeleteObject { bucket: bucket.id, key, precondition: conditions.object };
+        }
+        let marker = NewVersion {
+            versioning: bucket.settings.versioning,
+            nonce: rand::random(),
+            attributes: Attributes::default(),
+            notice,
+            is_retained_by_default: false,
+        };
+        IndexCommand::DeleteVersion {
+            bucket: bucket.id,
+            key,
+            version,
+            conditions,
+            marker,
+            deleted_ms,
+            bypass_governance,
+        }
+    }
+}
+
+/// What became of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Deleted {
+    /// The marker that says so, or the version that is gone; `None` where versions have no ids, and when there was none.
+    pub version_id: Option<VersionId>,
+    /// Whether that is a marker.
+    pub is_marker: bool,
+}
+
+/// Removes an object or a version; succeeds when there is none, unless the conditions want one.
+pub async fn one(backend: &dyn Backend, wants: &Wants, deletion: &Deletion) -> Result<Deleted, OpError> {
+    let deleted_ms = now_ms();
+    let wants = reading::conditional(backend, wants, &deletion.key, &deletion.conditions.object).await?;
+    let (wants, bypass_governance) = bypassing(backend, &wants, deletion.bypass_governance);
+    let deletion = Deletion { bypass_governance, ..deletion.clone() };
+    // Of the bucket by which the command was authorised last.
+    let has_versions = AtomicBool::new(false);
+    let command = |bucket: &OpenBucket, _: CommandId| {
+        has_versions.store(bucket.has_versions(), Ordering::Relaxed);
+        deletion.command(bucket, deleted_ms)
+    };
+    let mut done = backend.commit(&wants, &deletion.key, &command).await;
+    if matches!(done, Err(OpError::Locked))
+        && has_just_ended(backend, &wants, &deletion.key, deletion.version).await
+    {
+        done = backend.commit(&wants, &deletion.key, &command).await;
+    }
+    match done? {
+        IndexDone::VersionDeleted { id, is_marker } => {
+            Ok(Deleted { version_id: id.filter(|_| has_versions.into_inner()), is_marker })
+        }
+        _ => Ok(Deleted::default()),
+    }
+}
+
+/// Removes many, and says of each how it went, in the order given. Each is decided apart.
+pub async fn many(
+    backend: &dyn Backend,
+    wants: &Wants,
+    deletions: Vec<Deletion>,
+) -> Vec<Result<Deleted, OpError>> {
+    let deletes = deletions.into_iter().map(|deletion| {
+        let actions = actions::of("DeleteObject", deletion.version.is_some()).unwrap_or_default();
+        let version = deletion.version.map(|version| match version {
+            VersionRef::Null => "null".to_owned(),
+            VersionRef::Id(id) => id.to_string(),
+        });
+        let wants = wants.logged_separately(version.as_deref()).asking(actions, Some(deletion.key.as_str()));
+        let known =
+            [facts::of_version(version.as_deref()), facts::of_precondition(&deletion.conditions.object)];
+        let wants = wants.replacing(&["s3:if-match"], known.concat());
+        async move {
+            let outcome = one(backend, &wants, &deletion).await;
+            if let (Err(error), Some(arrival)) = (&outcome, wants.who().arrival()) {
+                arrival.trail().fail(Refusal::from(error.clone()).code());
+            }
+            outcome
+        }
+    });
+    futures::stream::iter(deletes).buffered(DELETES_AT_ONCE).collect().await
+}

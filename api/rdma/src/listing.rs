@@ -1,0 +1,247 @@
+//! Listings, streamed: entries in messages that the client pays for with its word, page by page from the index.
+
+use crate::context::{Asked, Context};
+use crate::following::Following;
+use crate::objects::asking;
+use tenfour_metadata_client::api::ListEntry;
+use tenfour_metadata_client::api::index::{self, VersionListEntry};
+use tenfour_ops::listing::{self, Page};
+use tenfour_ops::refusal::Refusal;
+use tenfour_ops::requester::Wants;
+use tenfour_ops::transfer::SourceError;
+use tenfour_types::limits::{KEY_BYTES_MAX, LIST_KEYS_MAX};
+use tenfour_types::native::{
+    Answer, BODY_BYTES_MAX, Entry, From, LIST_WINDOW_MAX, ToClient, VersionEntry, Versions,
+};
+use tenfour_types::{Headers, Scaled, VersionRef};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+/// What an entry takes in a message at most, besides its key, bytes.
+const ENTRY_BYTES: usize = 96;
+/// Entries of one message together, bytes: the next one always fits.
+const MESSAGE_BYTES: usize = BODY_BYTES_MAX - ENTRY_BYTES - KEY_BYTES_MAX - 64;
+
+/// What is asked for.
+pub(super) struct Listing {
+    pub(super) prefix: String,
+    pub(super) delimiter: String,
+    pub(super) from: From,
+    pub(super) most: u64,
+    pub(super) window: u32,
+}
+
+impl Context {
+    pub(super) async fn list(
+        &self,
+        wants: &Wants,
+        listing: Listing,
+        asked: &mut Asked,
+    ) -> Result<Answer, Refusal> {
+        let wants = &asks(wants, "ListObjectsV2", &listing);
+        let mut stream = Stream::begin(self, listing.window, asked)?;
+        let mut after = match listing.from {
+            From::Start => None,
+            From::After(key) => Some(key).filter(|key| !key.is_empty()),
+            From::Token(token) => Some(listing::read_token(&token).ok_or_else(wrong_token)?),
+        };
+        let mut sent = 0;
+        loop {
+            let most = u32::try_from((listing.most - sent).min(LIST_KEYS_MAX as u64)).unwrap_or(u32::MAX);
+            let page = Page {
+                prefix: listing.prefix.clone(),
+                delimiter: Some(listing.delimiter.clone()).filter(|delimiter| !delimiter.is_empty()),
+                after: after.take(),
+                most,
+            };
+            let found = listing::page(&*self.shared.backend, wants, &page).await?;
+            after = found.entries.last().map(|entry| entry.sort_key().to_owned());
+            sent += found.entries.len() as u64;
+            for entry in found.entries {
+                stream.push(shown(entry)).await?;
+            }
+            if !found.more || sent >= listing.most {
+                stream.flush().await?;
+                let next = if found.more { after.as_deref().map(listing::token) } else { None };
+                return Ok(Answer::Listed { entries: sent, next });
+            }
+        }
+    }
+
+    /// The same, of all versions.
+    pub(super) async fn list_versions(
+        &self,
+        wants: &Wants,
+        listing: Listing,
+        asked: &mut Asked,
+    ) -> Result<Answer, Refusal> {
+        let wants = &asks(wants, "ListObjectVersions", &listing);
+        let mut stream = Stream::begin(self, listing.window, asked)?;
+        let mut after = match listing.from {
+            From::Start => None,
+            From::After(key) => Some((key, None)).filter(|(key, _)| !key.is_empty()),
+            From::Token(token) => Some(read_version_token(&token).ok_or_else(wrong_token)?),
+        };
+        let mut sent = 0;
+        loop {
+            let most = u32::try_from((listing.most - sent).min(LIST_KEYS_MAX as u64)).unwrap_or(u32::MAX);
+            let page = Page {
+                prefix: listing.prefix.clone(),
+                delimiter: Some(listing.delimiter.clone()).filter(|delimiter| !delimiter.is_empty()),
+                after: None,
+                most,
+            };
+            let found = listing::versions(&*self.shared.backend, wants, &page, after.take()).await?;
+            after = found.entries.last().map(|entry| match entry {
+                VersionListEntry::Version(entry) => {
+                    (entry.key.clone(), Some(VersionRef::Id(entry.attributes.id)))
+                }
+                VersionListEntry::CommonPrefix(prefix) => (prefix.clone(), None),
+            });
+            sent += found.entries.len() as u64;
+            for entry in found.entries {
+                stream.push(version_shown(entry)).await?;
+            }
+            if !found.more || sent >= listing.most {
+                stream.flush().await?;
+                let next = after.filter(|_| found.more).map(|(key, version)| version_token(&key, version));
+                return Ok(Answer::Listed { entries: sent, next });
+            }
+        }
+    }
+}
+
+fn asks(wants: &Wants, operation: &str, listing: &Listing) -> Wants {
+    let facts = [
+        ("s3:prefix", listing.prefix.clone()),
+        ("s3:delimiter", listing.delimiter.clone()),
+        ("s3:max-keys", listing.most.to_string()),
+    ];
+    // Over HTTP, too, the prefix of everything is an empty one, and no delimiter is none.
+    let facts = facts.into_iter().filter(|(key, value)| *key != "s3:delimiter" || !value.is_empty());
+    let facts = facts.map(|(key, value)| (key.to_owned(), value)).collect();
+    asking(wants, operation, None, Versions::None, &Headers::default()).knowing(facts)
+}
+
+pub(super) fn wrong_token() -> Refusal {
+    Refusal::new("InvalidArgument", "The continuation token provided is incorrect")
+}
+
+/// A token for what comes after a version: its id as far as there is one, a space, and the key. The two are what S3 over HTTP has for that.
+fn version_token(key: &str, version: Option<VersionRef>) -> String {
+    match version {
+        Some(VersionRef::Id(id)) => format!("{} {key}", id.to_marker()),
+        _ => format!(" {key}"),
+    }
+}
+
+fn read_version_token(token: &str) -> Option<(String, Option<VersionRef>)> {
+    let (id, key) = token.split_once(' ')?;
+    let version = if id.is_empty() { None } else { Some(id.parse().ok()?) };
+    Some((key.to_owned(), version))
+}
+
+fn shown(entry: ListEntry) -> Entry {
+    match entry {
+        ListEntry::Object { key, size, etag, modified_ms, checksums }
+        | ListEntry::ObjectInClass { key, size, etag, modified_ms, checksums, .. } => {
+            Entry::Object { key, size, etag, modified_ms, checksums }
+        }
+        ListEntry::CommonPrefix(prefix) => Entry::CommonPrefix(prefix),
+    }
+}
+
+fn version_shown(entry: VersionListEntry) -> VersionEntry {
+    match entry {
+        VersionListEntry::Version(index::VersionEntry {
+            key,
+            is_latest,
+            size,
+            etag,
+            modified_ms,
+            attributes,
+            ..
+        }) => {
+            let (version, is_marker) = (attributes.id.to_string(), attributes.is_marker);
+            VersionEntry::Version { key, version, is_latest, is_marker, size, etag, modified_ms }
+        }
+        VersionListEntry::CommonPrefix(prefix) => VersionEntry::CommonPrefix(prefix),
+    }
+}
+
+/// One line of either listing.
+pub(super) trait Line: Sized {
+    fn name(&self) -> &str;
+    fn message(id: u32, entries: Vec<Self>) -> ToClient;
+}
+
+impl Line for Entry {
+    fn name(&self) -> &str {
+        let (Self::Object { key, .. } | Self::CommonPrefix(key)) = self;
+        key
+    }
+    fn message(id: u32, entries: Vec<Self>) -> ToClient {
+        ToClient::Entries { id, entries }
+    }
+}
+
+impl Line for VersionEntry {
+    fn name(&self) -> &str {
+        let (Self::Version { key, .. } | Self::CommonPrefix(key)) = self;
+        key
+    }
+    fn message(id: u32, entries: Vec<Self>) -> ToClient {
+        ToClient::Versions { id, entries }
+    }
+}
+
+/// Lines on their way, in messages as long as may be.
+pub(super) struct Stream<'a, E> {
+    context: &'a Context,
+    id: u32,
+    following: &'a mut mpsc::Receiver<Following>,
+    /// Messages that may be sent.
+    credit: u32,
+    entries: Vec<E>,
+    bytes: usize,
+}
+
+impl<'a, E: Line> Stream<'a, E> {
+    pub(super) fn begin(context: &'a Context, window: u32, asked: &'a mut Asked) -> Result<Self, Refusal> {
+        let id = asked.id;
+        let Some(following) = &mut asked.following else { return Err(SourceError::Truncated.into()) };
+        let mut stream = Self { context, id, following, credit: 0, entries: Vec::new(), bytes: 0 };
+        stream.add(window);
+        Ok(stream)
+    }
+
+    fn add(&mut self, messages: u32) {
+        self.credit = self.credit.saturating_add(messages).min(LIST_WINDOW_MAX);
+    }
+
+    pub(super) async fn push(&mut self, entry: E) -> Result<(), Refusal> {
+        self.bytes += entry.name().len() + ENTRY_BYTES;
+        self.entries.push(entry);
+        if self.bytes > MESSAGE_BYTES { self.flush().await } else { Ok(()) }
+    }
+
+    pub(super) async fn flush(&mut self) -> Result<(), Refusal> {
+        if self.entries.is_empty() {
+            return Ok(());
+        }
+        while self.credit == 0 {
+            match timeout(self.context.shared.silence_max.scaled(), self.following.recv()).await {
+                Ok(Some(Following::Entries(messages))) => self.add(messages),
+                Ok(Some(_)) => {
+                    return Err(SourceError::Malformed("that does not follow a listing".into()).into());
+                }
+                Ok(None) => return Err(SourceError::Truncated.into()),
+                Err(_) => return Err(SourceError::TimedOut.into()),
+            }
+        }
+        self.credit -= 1;
+        self.bytes = 0;
+        let message = E::message(self.id, std::mem::take(&mut self.entries));
+        self.context.outgoing.send(&message).await.map_err(|_| SourceError::Truncated.into())
+    }
+}

@@ -1,0 +1,209 @@
+//! The login: proof of who the client is, before anything else is served. See `tenfour_types::native::login`.
+//!
+//! Whoever is not believed learns one thing only: no. An unknown user costs the same work as a wrong proof, down to the question to
+//! the metadata service whether the cached users are old. Only who has proved to know the secret key of temporary credentials hears that they have
+//! expired.
+
+use bytes::Bytes;
+use std::sync::Arc;
+use std::time::Duration;
+use tenfour_access::Session;
+use tenfour_access::session::SessionOf;
+use tenfour_metadata_client::api::Config;
+use tenfour_ops::refusal::Refusal;
+use tenfour_ops::requester::Requester;
+use tenfour_ops::sessions::{self, TokenError};
+use tenfour_ops::transfer::AccessError;
+use tenfour_ops::users::Refresher;
+use tenfour_ops::{Backend, OpError, now_ms};
+use tenfour_rdma::{Connection, ConnectionError, OperationError, Received};
+use tenfour_types::native::login::{Carrier, Secrets, SigningKey, day_number};
+use tenfour_types::native::{self, Greeting, LOGIN_DEADLINE_MS, Login, LoginAnswer, SessionKeys};
+use tenfour_types::{DecodeError, Scaled, Wire as _};
+use thiserror::Error;
+use tokio::time::timeout;
+
+/// How many days a login's date may be off.
+const DAYS_OFF_MAX: i64 = 1;
+const MS_PER_DAY: u64 = 24 * 3600 * 1000;
+
+/// Why there is no session.
+#[derive(Debug, Error)]
+pub(super) enum LoginError {
+    #[error("no login in time")]
+    TimedOut,
+    #[error("not a login: {0}")]
+    Malformed(#[from] DecodeError),
+    #[error("not a login")]
+    Unexpected,
+    #[error("refused")]
+    Refused,
+    /// Both ends say that they can encrypt, this one wanted to, and nothing is encrypted.
+    #[error("somebody between the client and this gateway keeps them from encrypting")]
+    PlainText,
+    #[error("the connection: {0}")]
+    Connection(#[from] ConnectionError),
+    #[error("an operation: {0}")]
+    Operation(#[from] OperationError),
+}
+
+/// What a gateway asks logins for.
+pub(super) struct Logins {
+    backend: Arc<dyn Backend>,
+    refresher: Refresher,
+    region: String,
+    /// Stands for the secret of users that are not there.
+    nobodys_secret: String,
+}
+
+impl Logins {
+    pub(super) fn new(backend: Arc<dyn Backend>, region: &str) -> Self {
+        Self {
+            refresher: Refresher::new(backend.clone()),
+            backend,
+            region: region.to_owned(),
+            nobodys_secret: hex::encode(rand::random::<[u8; 20]>()),
+        }
+    }
+
+    /// Who is at the other end, and the keys of what follows.
+    pub(super) async fn admit(
+        &self,
+        connection: &Connection,
+        greetings: (&Greeting, &Greeting),
+    ) -> Result<(Client, SessionKeys), LoginError> {
+        let admitting = self.exchange(connection, greetings);
+        timeout(Duration::from_millis(LOGIN_DEADLINE_MS).scaled(), admitting)
+            .await
+            .map_err(|_| LoginError::TimedOut)?
+    }
+
+    async fn exchange(
+        &self,
+        connection: &Connection,
+        greetings: (&Greeting, &Greeting),
+    ) -> Result<(Client, SessionKeys), LoginError> {
+        let Received::Message(message) = connection.recv().await? else { return Err(LoginError::Unexpected) };
+        let login = Login::from_bytes(&message)?;
+        let (name, binding) = (connection.provider().to_string(), connection.channel_binding());
+        let carrier = Carrier::new(&name, binding, connection.wanted_encryption(), greetings.0);
+        let carrier = carrier.ok_or(LoginError::PlainText)?;
+        match self.verify(&login, greetings, carrier).await {
+            Ok((client, secrets)) => {
+                answer(connection, &LoginAnswer::Proved(secrets.gateway_proof())).await?;
+                Ok((client, secrets.session_keys()))
+            }
+            Err(refusal) => {
+                answer(connection, &LoginAnswer::Refused(refusal)).await?;
+                Err(LoginError::Refused)
+            }
+        }
+    }
+
+    async fn verify(
+        &self,
+        login: &Login,
+        greetings: (&Greeting, &Greeting),
+        carrier: Carrier,
+    ) -> Result<(Client, Secrets), native::Refusal> {
+        let today = i64::try_from(now_ms() / MS_PER_DAY).unwrap_or(i64::MAX);
+        let is_recent = day_number(&login.date).is_some_and(|day| (day - today).abs() <= DAYS_OFF_MAX);
+        let may_be = login.is_plausible() && is_recent && login.region == self.region;
+        let believe = |config: &Config| self.believe(config, login, greetings, carrier, may_be);
+        if let Ok(believed) = believe(&self.backend.config()) {
+            return Ok(believed);
+        }
+        let newest = self.refresher.refreshed().await.map_err(|error: OpError| Refusal::from(error))?;
+        believe(&newest).map_err(native::Refusal::from)
+    }
+
+    fn believe(
+        &self,
+        config: &Config,
+        login: &Login,
+        greetings: (&Greeting, &Greeting),
+        carrier: Carrier,
+        may_be: bool,
+    ) -> Result<(Client, Secrets), Refusal> {
+        let (access_key, token) = login.credentials();
+        let user = config.users.get(&login.access_key).filter(|user| user.enabled);
+        let temporary = token.and_then(|_| Some(sessions::keys(config)?.secret_key(access_key)));
+        let known = user.map(|user| user.secret_key.clone()).or(temporary);
+        let secret = known.as_ref().unwrap_or(&self.nobodys_secret);
+        let key = SigningKey::derive(secret, &login.date, &login.region);
+        let names = (login.access_key.as_str(), login.date.as_str(), login.region.as_str());
+        let secrets = Secrets::new(key, greetings.0, greetings.1, carrier, names);
+        let is_proved = secrets.is_client_proof(login.proof);
+        if !(is_proved && may_be && known.is_some()) {
+            return Err(unknown());
+        }
+        let session = match token.filter(|_| user.is_none()) {
+            Some(token) => Some(session(config, token, access_key)?),
+            None => None,
+        };
+        let access_key = if session.is_some() { access_key } else { &login.access_key };
+        let region = vec![("aws:RequestedRegion".to_owned(), self.region.clone())];
+        let requester = Requester::new(access_key, secret).within(session.as_ref()).knowing(region);
+        let client = Client { requester, session };
+        client.may_stay(config).map_err(|_| unknown())?;
+        Ok((client, secrets))
+    }
+}
+
+fn unknown() -> Refusal {
+    let text = "The access key is not known here, or the proof is not that of its secret key, of today and of the region that \
+                this gateway serves.";
+    Refusal::new("AccessDenied", text)
+}
+
+/// That of who has proved to know its secret key.
+fn session(config: &Config, token: &str, access_key: &str) -> Result<Arc<Session>, Refusal> {
+    match sessions::session(config, token, access_key, now_ms() / 1000) {
+        Ok(session) => Ok(Arc::new(session)),
+        Err(TokenError::Expired) => Err(expired()),
+        Err(TokenError::Invalid | TokenError::Newer) => Err(unknown()),
+    }
+}
+
+/// The temporary credentials have expired.
+pub(super) fn expired() -> Refusal {
+    Refusal::new("ExpiredToken", "The provided token has expired.")
+}
+
+/// Who has logged in.
+pub(super) struct Client {
+    pub(super) requester: Requester,
+    session: Option<Arc<Session>>,
+}
+
+impl Client {
+    /// Whether it is still somebody who may anything at all: a user that is disabled, removed or has another secret is not, and neither is a
+    /// session that was revoked, with its user, its role or all others.
+    pub(super) fn may_stay(&self, config: &Config) -> Result<(), AccessError> {
+        match &self.session {
+            Some(_) => self.requester.identity(config).map(drop),
+            None => self.requester.user(config).map(drop),
+        }
+    }
+
+    /// Whose part of everything it takes: all sessions of a user or a role share one.
+    pub(super) fn account(&self) -> String {
+        match self.session.as_ref().map(|session| &session.of) {
+            None => self.requester.access_key.clone(),
+            Some(SessionOf::User { access_key, .. } | SessionOf::Federated { access_key, .. }) => {
+                access_key.clone()
+            }
+            Some(SessionOf::Role { id, .. }) => format!("role/{id}"),
+        }
+    }
+
+    /// How long its credentials are still good, if they are temporary.
+    pub(super) fn expires_within(&self) -> Option<Duration> {
+        let expires_ms = self.session.as_ref()?.expires_s.saturating_mul(1000);
+        Some(Duration::from_millis(expires_ms.saturating_sub(now_ms())))
+    }
+}
+
+pub(super) async fn answer(connection: &Connection, answer: &LoginAnswer) -> Result<(), OperationError> {
+    connection.send(Bytes::from(answer.to_bytes())).await
+}

@@ -1,0 +1,176 @@
+//! Which web pages may use a bucket (cross-origin resource sharing): a browser asks before it sends a request of another origin's page, and shows
+//! the page only answers that say it may see them.
+//!
+//! Nothing here decides who may do what: whoever signs no request gets nothing by it.
+
+mod rules;
+
+pub use rules::{DOCUMENT, Rules, check};
+
+use crate::errors::{self, Refusal, custom};
+use crate::request::host;
+use hyper::header::{
+    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD, HeaderName,
+    HeaderValue, ORIGIN, VARY,
+};
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Method, StatusCode};
+use parking_lot::Mutex;
+use s3s::{Body, HttpResponse, S3ErrorCode};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tenfour_ops::Backend;
+use tenfour_ops::users::Refresher;
+use tenfour_types::BucketName;
+
+/// What answers depend on where there are rules: caches have to know it, also of answers to requests that name no origin.
+const VARIES: HeaderValue =
+    HeaderValue::from_static("Origin, Access-Control-Request-Headers, Access-Control-Request-Method");
+
+/// What can be asked for.
+const METHODS: [&str; 5] = ["GET", "HEAD", "PUT", "POST", "DELETE"];
+
+/// Pages send a few headers. Each is compared with all that a bucket's rules allow, and nobody has signed the question.
+const HEADERS_MAX: usize = 100;
+
+/// What browsers ask is answered by rules that are no older.
+const FRESH_FOR: Duration = Duration::from_secs(1);
+
+/// Answers browsers, by the rules of buckets.
+pub struct Cors {
+    backend: Arc<dyn Backend>,
+    refresher: Refresher,
+    refreshed: Mutex<Option<Instant>>,
+    domain: Option<String>,
+}
+
+/// A request that may come from a page, before it is answered.
+pub struct Page {
+    bucket: BucketName,
+    origin: Option<HeaderValue>,
+    method: Method,
+}
+
+impl Cors {
+    /// Below this domain, hosts name buckets.
+    pub fn new(backend: Arc<dyn Backend>, domain: Option<&String>) -> Self {
+        let refresher = Refresher::new(backend.clone());
+        Self { backend, refresher, refreshed: Mutex::default(), domain: domain.cloned() }
+    }
+
+    /// Whether a page may send the request that its browser describes. Nobody signs such a question.
+    pub async fn preflight(&self, parts: &Parts) -> Result<HttpResponse, Refusal> {
+        let insufficient = |text: String| custom("BadRequest", 400, text);
+        let Some(origin) = parts.headers.get(ORIGIN) else {
+            return Err(insufficient("Insufficient information. Origin request header needed.".to_owned()));
+        };
+        let method = text_of(&parts.headers, &ACCESS_CONTROL_REQUEST_METHOD);
+        if !METHODS.contains(&method.unwrap_or_default()) {
+            let text = format!("Invalid Access-Control-Request-Method: {}", method.unwrap_or("null"));
+            return Err(insufficient(text));
+        }
+        let (method, wanted) = (method.unwrap_or_default(), requested(&parts.headers)?);
+        let place = host::place(&parts.headers, &parts.uri, self.domain.as_deref());
+        let Some((bucket, _)) = place else { return Err(not_enabled()) };
+        let answer = |rules: Option<Arc<Rules>>| {
+            let rules = rules.ok_or_else(not_enabled)?;
+            let rule = rules.find(origin.to_str().unwrap_or_default(), method, &wanted);
+            let mut response = HttpResponse::new(Body::empty());
+            rule.ok_or_else(not_allowed)?.tell(response.headers_mut(), origin);
+            if !wanted.is_empty()
+                && let Ok(allowed) = HeaderValue::from_str(&wanted.join(", "))
+            {
+                response.headers_mut().insert(ACCESS_CONTROL_ALLOW_HEADERS, allowed);
+            }
+            Ok(response)
+        };
+        let is_fresh = self.refreshed.lock().is_some_and(|at| at.elapsed() < FRESH_FOR);
+        let known = answer(self.rules(&bucket));
+        if is_fresh && known.is_ok() {
+            return known;
+        }
+        // It may have been changed a moment ago.
+        let asked = Instant::now();
+        match self.refresher.refreshed().await {
+            Ok(_) => {
+                *self.refreshed.lock() = Some(asked);
+                answer(self.rules(&bucket))
+            }
+            // A page that may send its request gets no more by it than who signs it may have.
+            Err(error) => known.map_err(|_| error.into()),
+        }
+    }
+
+    /// What has to be known of a request, so that a page can be told of its answer. Nothing where no bucket has any rules.
+    pub fn page(&self, parts: &Parts) -> Option<Page> {
+        if self.backend.config().settings.is_empty() && !parts.headers.contains_key(ORIGIN) {
+            return None;
+        }
+        let (bucket, _) = host::place(&parts.headers, &parts.uri, self.domain.as_deref())?;
+        Some(Page { bucket, origin: parts.headers.get(ORIGIN).cloned(), method: parts.method.clone() })
+    }
+
+    /// Lets a page see an answer, also one that refuses, if a rule of the bucket names its origin.
+    pub fn tell(&self, page: &Page, headers: &mut HeaderMap) {
+        let Some(rules) = self.rules(&page.bucket) else { return };
+        headers.append(VARY, VARIES);
+        let Some(origin) = &page.origin else { return };
+        if let Some(rule) = rules.find(origin.to_str().unwrap_or_default(), page.method.as_str(), &[]) {
+            rule.tell(headers, origin);
+        }
+    }
+
+    fn rules(&self, bucket: &BucketName) -> Option<Arc<Rules>> {
+        let config = self.backend.config();
+        let bucket = config.buckets.get(bucket)?.id;
+        Rules::of(config.settings.get(&bucket)?)
+    }
+}
+
+fn text_of<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
+    headers.get(name).and_then(|value| value.to_str().ok())
+}
+
+/// The headers that the request would have, in lower case.
+fn requested(headers: &HeaderMap) -> Result<Vec<String>, Refusal> {
+    let mut all = Vec::new();
+    for value in headers.get_all(ACCESS_CONTROL_REQUEST_HEADERS) {
+        let text = value.to_str().map_err(|_| {
+            errors::refusal(S3ErrorCode::InvalidRequest, "Access-Control-Request-Headers is no text.")
+        })?;
+        let names = text.split(',').map(str::trim).filter(|name| !name.is_empty());
+        all.extend(names.map(str::to_ascii_lowercase));
+        if all.len() > HEADERS_MAX {
+            return Err(not_allowed());
+        }
+    }
+    Ok(all)
+}
+
+fn not_enabled() -> Refusal {
+    let status = StatusCode::FORBIDDEN.as_u16();
+    custom("AccessForbidden", status, "CORSResponse: CORS is not enabled for this bucket.")
+}
+
+/// The text is Amazon's, with its misspelling: tools look for it.
+fn not_allowed() -> Refusal {
+    let text = "CORSResponse: This CORS request is not allowed. This is usually because the evalution of Origin, request method / \
+                Access-Control-Request-Method or Access-Control-Request-Headers are not whitelisted by the resource's CORS spec.";
+    custom("AccessForbidden", StatusCode::FORBIDDEN.as_u16(), text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_headers_than_a_page_has_are_refused() {
+        let wanted = |count: usize| {
+            let mut headers = HeaderMap::new();
+            headers.insert(ACCESS_CONTROL_REQUEST_HEADERS, vec!["X-A"; count].join(",").parse().unwrap());
+            requested(&headers)
+        };
+        assert_eq!(wanted(HEADERS_MAX).unwrap(), vec!["x-a"; HEADERS_MAX]);
+        assert_eq!(wanted(HEADERS_MAX + 1).unwrap_err().code(), "AccessForbidden");
+    }
+}

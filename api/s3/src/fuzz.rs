@@ -1,0 +1,356 @@
+//! What must hold of any bytes that an S3 client sends: the fuzz targets of this crate, which plain tests replay over `fuzz/corpus`.
+//!
+//! Each function takes any bytes, panics where a promise is broken, and returns whether they were what it reads. What the S3 library
+//! parses by itself (policies, signatures) is not tried here.
+
+use crate::body::chunk_signer::ChunkSigner;
+use crate::body::chunked::{Decoder, FramingError, Step};
+use crate::body::expected::{self, Expected, verify_trailer};
+use crate::body::form_file::FileScanner;
+use crate::query::{Query, percent_decode, percent_encode};
+use crate::request::form::Form;
+use crate::request::guard::{Admitted, admit};
+use crate::request::normalize::xml::plain;
+use crate::request::signature::{Rules, SigV2, SignatureKind};
+use crate::request::{headers, normalize};
+use crate::response::xml::references;
+use crate::service::translate;
+use bytes::Bytes;
+use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::{Method, Request, Uri};
+use tenfour_ops::checksum::KINDS;
+use tenfour_ops::conditions::parse_etag;
+use tenfour_ops::listing::{read_token, token};
+use tenfour_types::limits::{HEADERS_BYTES_MAX, PUT_BYTES_MAX};
+
+/// Bytes before a body that say where it is cut.
+const CUTS: usize = 4;
+const HEADERS_MAX: usize = 64;
+const SECRET: &str = "secret";
+const DATE: &str = "20261123T000000Z";
+const SCOPE: &str = "20261123/us-east-1/s3/aws4_request";
+const SEED: &str = "00";
+
+type Decoded = Result<(Vec<u8>, Vec<(String, String)>), FramingError>;
+
+/// An `aws-chunked` body: however it is cut into frames, the same comes out.
+pub fn chunked(bytes: &[u8]) -> bool {
+    let Some((cuts, body)) = bytes.split_first_chunk::<CUTS>() else { return false };
+    let decoders: [fn() -> Decoder; 3] = [
+        || Decoder::new(None, false),
+        || Decoder::new(Some(ChunkSigner::new(SECRET, DATE, SCOPE, SEED)), false),
+        || Decoder::new(Some(ChunkSigner::new(SECRET, DATE, SCOPE, SEED)), true),
+    ];
+    let mut any = false;
+    for decoder in decoders {
+        let whole = decode(decoder(), body, &[]);
+        assert_eq!(decode(decoder(), body, cuts), whole, "cut at {cuts:?}");
+        any |= whole.is_ok();
+    }
+    if let Ok((data, trailers)) = decode(Decoder::new(None, false), body, &[]) {
+        assert!(data.len() <= body.len());
+        let trailing: Vec<String> = trailers.iter().map(|(name, value)| format!("{name}:{value}")).collect();
+        let mut again =
+            if data.is_empty() { Vec::new() } else { format!("{:x}\r\n", data.len()).into_bytes() };
+        again.extend_from_slice(&data);
+        again.extend_from_slice(if data.is_empty() { b"0\r\n" } else { b"\r\n0\r\n" });
+        again.extend_from_slice(trailing.join("\n").as_bytes());
+        assert_eq!(decode(Decoder::new(None, false), &again, cuts), Ok((data, trailers.clone())));
+        for kind in KINDS {
+            assert!(verify_trailer(kind, &trailers).map_or(true, |sum| sum.value.len() == kind.bytes()));
+        }
+    }
+    any
+}
+
+fn decode(mut decoder: Decoder, body: &[u8], cuts: &[u8]) -> Decoded {
+    let mut ends: Vec<usize> = cuts.iter().map(|cut| usize::from(*cut) % (body.len() + 1)).collect();
+    ends.push(body.len());
+    ends.sort_unstable();
+    let (mut data, mut start) = (Vec::new(), 0);
+    for end in ends {
+        let mut frame = Bytes::copy_from_slice(body.get(start..end).unwrap_or_default());
+        start = end;
+        while let Step::Data(ready) = decoder.step(&mut frame)? {
+            let taken = frame.split_to(ready);
+            data.extend_from_slice(&taken);
+            decoder.taken(&taken)?;
+        }
+    }
+    decoder.end()?;
+    Ok((data, decoder.trailers().to_vec()))
+}
+
+/// The head of a request, as lines: method and URI, then headers. Nothing is admitted whose signature leaves out what steers it.
+pub fn request(bytes: &[u8]) -> bool {
+    let Some(parts) = head(bytes) else { return false };
+    let domain = || Some("s3.example".to_owned());
+    let rules = |sigv2| Rules { region: "us-east-1".into(), sigv2, domain: domain(), is_tls: false };
+    let [off, presigned, on] =
+        [SigV2::Off, SigV2::Presigned, SigV2::On].map(|sigv2| admit(&mut parts.clone(), &rules(sigv2)).ok());
+    for admitted in [&off, &presigned, &on].into_iter().flatten() {
+        check_admitted(&parts, admitted);
+    }
+    let is_v2 = |admitted: &Admitted| {
+        matches!(admitted.signature, SignatureKind::PresignedV2 | SignatureKind::HeaderV2)
+    };
+    assert!(!off.as_ref().is_some_and(is_v2));
+    assert!(!presigned.as_ref().is_some_and(|admitted| admitted.signature == SignatureKind::HeaderV2));
+    assert!(off.is_none() || (off == presigned && off == on), "SigV2 changes what other signatures are");
+    read_headers(&parts);
+    on.is_some()
+}
+
+fn head(bytes: &[u8]) -> Option<Parts> {
+    let mut lines = bytes.split(|byte| *byte == b'\n');
+    let mut first = lines.next()?.splitn(2, |byte| *byte == b' ');
+    let mut request = Request::new(());
+    *request.method_mut() = Method::from_bytes(first.next()?).ok()?;
+    *request.uri_mut() = Uri::try_from(first.next()?).ok()?;
+    for line in lines.take(HEADERS_MAX).filter(|line| !line.is_empty()) {
+        let colon = line.iter().position(|byte| *byte == b':')?;
+        let (name, value) = line.split_at(colon);
+        let value = value.get(1..)?.trim_ascii();
+        request
+            .headers_mut()
+            .append(HeaderName::from_bytes(name).ok()?, HeaderValue::from_bytes(value).ok()?);
+    }
+    Some(request.into_parts().0)
+}
+
+fn check_admitted(parts: &Parts, admitted: &Admitted) {
+    let query = Query::parse(parts.uri.query());
+    let has = |name: &str| query.as_ref().is_some_and(|query| query.has(name));
+    let ways = [parts.headers.contains_key(AUTHORIZATION), has("X-Amz-Signature"), has("Signature")];
+    let count = ways.into_iter().filter(|way| *way).count();
+    // A form has its signature in the body.
+    let is_in_head = !matches!(admitted.signature, SignatureKind::Form | SignatureKind::Anonymous);
+    assert!(count <= usize::from(is_in_head), "{:?}, and another signature", admitted.signature);
+    if admitted.signature == SignatureKind::Anonymous {
+        let deletes = parts.method == Method::DELETE || parts.method == Method::POST && has("delete");
+        assert!(
+            matches!(parts.method, Method::GET | Method::HEAD) || admitted.payload.is_some() || deletes,
+            "unsigned requests only read, upload and delete"
+        );
+    }
+    let signed_by_form_or_v2 =
+        !matches!(admitted.signature, SignatureKind::Header(_) | SignatureKind::PresignedV4);
+    if let Some(payload) = &admitted.payload {
+        assert!(
+            payload.size <= PUT_BYTES_MAX
+                && parts.method == Method::PUT
+                && admitted.signature != SignatureKind::Form
+        );
+    }
+    if signed_by_form_or_v2 {
+        return;
+    }
+    let signed = match &admitted.signature {
+        SignatureKind::Header(header) => header.signed_headers.clone(),
+        _ => {
+            let names = query.as_ref().and_then(|query| query.get("X-Amz-SignedHeaders")).unwrap_or_default();
+            names.split(';').map(str::to_ascii_lowercase).collect()
+        }
+    };
+    assert!(signed.iter().any(|name| name == "host"));
+    for name in parts.headers.keys().map(HeaderName::as_str) {
+        let may_be_unsigned = !name.starts_with("x-amz-") || name == "x-amz-content-sha256";
+        assert!(may_be_unsigned || signed.iter().any(|signed| signed == name), "{name} is not signed");
+    }
+}
+
+/// The readers of headers that run after a request was admitted.
+fn read_headers(parts: &Parts) {
+    if let Ok(kept) = headers::kept(&parts.headers) {
+        assert!(kept.bytes() <= HEADERS_BYTES_MAX);
+    }
+    let _ = headers::refuse_unsupported(&parts.headers);
+    let _ = translate::precondition_of(&parts.headers);
+    let mut marked = Request::new(()).into_parts().0;
+    (marked.method, marked.uri) = (parts.method.clone(), parts.uri.clone());
+    marked.headers = parts.headers.clone();
+    normalize::mark(&mut marked, false);
+    if let Some(uri) = normalize::unsigned(&parts.uri) {
+        let left = Query::parse(uri.query());
+        let signature = ["X-Amz-Signature", "Signature", "AWSAccessKeyId", "Expires"];
+        assert!(left.is_none_or(|query| !query.has_any(&signature)), "a signature is left in {uri}");
+    }
+    if let Ok(expected) = Expected::of(&parts.headers) {
+        assert!(expected.checksum.is_none() || expected.trailer.is_none());
+    }
+    if let Some(text) = parts.headers.get("x-amz-copy-source-range").and_then(|value| value.to_str().ok())
+        && let Ok((first, end)) = translate::copy_range(text)
+    {
+        assert!(first < end);
+    }
+    if let Some(text) = parts.headers.get("if-range").and_then(|value| value.to_str().ok()) {
+        let _ = translate::if_range(text);
+    }
+}
+
+/// A browser's form: its file is the same whether the body arrives at once or byte by byte.
+pub fn form(bytes: &[u8]) -> bool {
+    let Some(form) = Form::parse(bytes) else { return false };
+    let (mut whole, mut bytewise) = (FileScanner::new(form.boundary), FileScanner::new(form.boundary));
+    let file: Vec<u8> = form.file.chunks(1).flat_map(|byte| bytewise.push(byte)).collect();
+    assert_eq!(whole.push(form.file), file);
+    assert_eq!(whole.size(), bytewise.size());
+    true
+}
+
+/// A document: what is written for the library says the same when it is read again.
+pub fn xml(bytes: &[u8]) -> bool {
+    let Ok(written) = plain(bytes) else { return false };
+    let written = references(written);
+    assert_eq!(plain(&written).map(references).ok(), Some(written));
+    true
+}
+
+/// Texts in queries and headers that are ours to read: each has one meaning.
+pub fn text(bytes: &[u8]) -> bool {
+    let Ok(text) = std::str::from_utf8(bytes) else { return false };
+    assert_eq!(percent_decode(&percent_encode(text), false).as_deref(), Some(text));
+    let query = Query::parse(Some(text)).is_some();
+    let token = read_token(text).is_some_and(|after| {
+        assert_eq!(token(&after), text, "a token has one form");
+        true
+    });
+    let etag = parse_etag(text).is_some_and(|etag| {
+        assert_eq!(etag.to_string(), text.to_ascii_lowercase(), "an ETag has one form");
+        true
+    });
+    let mut sums = KINDS.into_iter().filter_map(|kind| expected::parse(kind, bytes));
+    let sum = sums.any(|sum| {
+        assert_eq!(expected::print(&sum), text, "a checksum has one form");
+        true
+    });
+    query | token | etag | sum | translate::copy_range(text).is_ok()
+}
+
+#[cfg(test)]
+#[path = "../../../fuzz/replay.rs"]
+mod replay;
+
+#[cfg(test)]
+mod tests {
+    use super::replay::replay;
+    use super::*;
+    use tenfour_types::sigv4::sha256_hex;
+
+    /// A body whose chunks are signed, and its trailers, if there are some.
+    fn signed(chunks: &[&[u8]], trailers: &str) -> Vec<u8> {
+        let key = ChunkSigner::new(SECRET, DATE, SCOPE, SEED);
+        let sign = |text: String| hex::encode(key.key().sign(text.as_bytes()));
+        let empty = sha256_hex(b"");
+        let (mut body, mut previous) = (vec![9, 90, 40, 200], SEED.to_owned());
+        for chunk in chunks {
+            let data = sha256_hex(chunk);
+            previous =
+                sign(format!("AWS4-HMAC-SHA256-PAYLOAD\n{DATE}\n{SCOPE}\n{previous}\n{empty}\n{data}"));
+            body.extend(format!("{:x};chunk-signature={previous}\r\n", chunk.len()).bytes());
+            body.extend_from_slice(chunk);
+            body.extend_from_slice(if chunk.is_empty() { b"" } else { b"\r\n" });
+        }
+        if !trailers.is_empty() {
+            let canonical = sha256_hex(trailers.as_bytes());
+            let signature =
+                sign(format!("AWS4-HMAC-SHA256-TRAILER\n{DATE}\n{SCOPE}\n{previous}\n{canonical}"));
+            body.extend(format!("{trailers}x-amz-trailer-signature:{signature}\r\n").bytes());
+        }
+        body.extend_from_slice(b"\r\n");
+        body
+    }
+
+    #[test]
+    fn chunked_bodies_are_the_same_however_they_are_cut() {
+        let plain = |body: &str| [&[1, 2, 30, 200], body.as_bytes()].concat();
+        let seeds = [
+            ("empty", plain("0\r\n\r\n")),
+            ("plain", plain("b\r\nhello world\r\n0\r\n\r\n")),
+            (
+                "trailers",
+                plain("3\r\nabc\r\nA;x=y\r\n0123456789\r\n0\r\nx-amz-checksum-crc32:NSRBwg==\r\n\r\n"),
+            ),
+            ("signed", signed(&[b"abc", b""], "")),
+            ("signed-twice", signed(&[b"abc", b"0123456789", b""], "")),
+            ("signed-trailers", signed(&[b"abc", b""], "x-amz-checksum-crc32:NSRBwg==\n")),
+        ];
+        replay("gateway_chunked", chunked, &seeds);
+    }
+
+    #[test]
+    fn nothing_steers_a_signed_request_that_is_not_signed() {
+        const V4: &str = "Credential=AK/20261123/us-east-1/s3/aws4_request";
+        let put = format!(
+            "PUT /b/k\nhost: a\nauthorization: AWS4-HMAC-SHA256 {V4}, SignedHeaders=host;x-amz-date;x-amz-meta-a, Signature=ab\n\
+             x-amz-date: d\nx-amz-meta-a: 1\nx-amz-content-sha256: UNSIGNED-PAYLOAD\ncontent-length: 5\ncontent-type: text/plain\n"
+        );
+        let chunks = format!(
+            "PUT /k?partNumber=1\nhost: b.s3.example\nauthorization: AWS4-HMAC-SHA256 {V4},SignedHeaders=host;x-amz-trailer;\
+             x-amz-decoded-content-length,Signature=ab\nx-amz-trailer: x-amz-checksum-crc32\nx-amz-decoded-content-length: 3\n\
+             x-amz-content-sha256: STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER\ncontent-length: 200\ncontent-encoding: aws-chunked,gzip\n"
+        );
+        let presigned = "GET /b/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=AK%2F20261123%2Fus-east-1%2Fs3%2Faws4_request\
+                         &X-Amz-SignedHeaders=host&X-Amz-Signature=ab&response-content-type=a%2Fb\nhost: a\nrange: bytes=-\n\
+                         if-range: \"abababababababababababababababab-3\"\n";
+        let v2 = "GET /b/k?AWSAccessKeyId=AK&Signature=ab&Expires=1\nhost: a\nrange: bytes=0-1\n";
+        let form = "POST /b\nhost: a\ncontent-type: multipart/form-data; boundary=x\ncontent-length: 900\n";
+        let copy = format!(
+            "PUT /b/k\nhost: a\nauthorization: AWS4-HMAC-SHA256 {V4}, SignedHeaders=host;x-amz-copy-source;\
+             x-amz-copy-source-range, Signature=ab\nx-amz-copy-source: /b/o\nx-amz-copy-source-range: bytes=0-9\n"
+        );
+        let seeds = [
+            ("put", put.into_bytes()),
+            ("chunks", chunks.into_bytes()),
+            ("presigned", presigned.into()),
+            ("presigned-v2", v2.into()),
+            ("form", form.into()),
+            ("copy", copy.into_bytes()),
+        ];
+        replay("gateway_request", request, &seeds);
+        assert!(request(b"GET /data/k\nhost: a\n"), "whether everybody may is for the bucket to say");
+        for unsigned in
+            ["DELETE /data\nhost: a\n", "PUT /data/k?acl\nhost: a\n", "POST /data/k?uploads\nhost: a\n"]
+        {
+            assert!(!request(unsigned.as_bytes()), "{unsigned}");
+        }
+    }
+
+    #[test]
+    fn files_of_forms_do_not_depend_on_framing() {
+        let part = "--x\r\nContent-Disposition: form-data; name=";
+        let end = "\r\nContent-Type: a/b\r\n\r\n\r\n--\r\n--x--\r\n";
+        let of =
+            |file: &str| format!("{part}\"key\"\r\n\r\na/${{filename}}\r\n{part}{file}{end}").into_bytes();
+        let seeds = [
+            ("browser", of("\"file\"; filename=\"C:\\a\\b.png\"")),
+            ("go", of("\"file\"; filename=\"a\\\\\\\"b\\\"\"")),
+            ("dotnet", of("file; filename=x.png; filename*=utf-8''x%20y.png")),
+        ];
+        replay("gateway_form", form, &seeds);
+    }
+
+    #[test]
+    fn documents_are_written_as_they_were_read() {
+        let delete = "<?xml version=\"1.0\"?>\n<Delete xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Quiet>1</Quiet>\
+                      <Object><Key>a<![CDATA[&]]>b&#13;&lt;</Key></Object></Delete>";
+        let parts = "<s3:CompletedMultipartUpload xmlns:s3=\"a\"><s3:Part><s3:PartNumber> 1 </s3:PartNumber><s3:ETag>&quot;a&quot;</s3:ETag>\
+                     </s3:Part></s3:CompletedMultipartUpload>";
+        let bucket = "<CreateBucketConfiguration><LocationConstraint/></CreateBucketConfiguration>";
+        let seeds = [("delete", delete), ("parts", parts), ("bucket", bucket)];
+        replay("gateway_xml", xml, &seeds.map(|(name, text)| (name, text.into())));
+    }
+
+    #[test]
+    fn texts_have_one_meaning() {
+        let seeds = [
+            ("query", b"list-type=2&prefix=a%2Fb+c&acl&&x=1=2".to_vec()),
+            ("token", token("photos/ä").into_bytes()),
+            ("etag", b"abababababababababababababababab-12".to_vec()),
+            ("crc32", b"NSRBwg==".to_vec()),
+            ("copy-range", b"bytes=0-9".to_vec()),
+        ];
+        replay("gateway_text", text, &seeds);
+    }
+}

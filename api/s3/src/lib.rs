@@ -1,0 +1,99 @@
+//! S3 over HTTP: the server, our guards, the S3 library behind them, and the mapping of its types to ours and back.
+//!
+//! The library's types stay in this crate and `tenfour-admin`. A request passes: `server` (socket, limits) → [`request`] (what the library would let through is refused,
+//! what it reads otherwise than S3 is written as it wants it) → the library (signature, routing) → `service` (the operations) → [`tenfour_ops`] and
+//! the pipelines. The bytes of objects go round the library: [`body`] reads them off the socket straight into the pipeline's buffers.
+
+pub mod body;
+mod cors;
+mod encoded_words;
+pub mod errors;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
+pub mod query;
+pub mod request;
+pub mod response;
+pub mod routes;
+mod server;
+mod service;
+
+pub use request::host::{DomainError, domain};
+pub use request::signature::SigV2;
+pub use server::connection::Server;
+pub use server::entrance::{Entrance, ServeError};
+pub use server::proxies::{Proxies, ProxiesError};
+pub use server::readiness::{HEALTH_PATH, READY_PATH};
+pub use server::tls::{TlsError, TlsFiles};
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+use tenfour_api_rdma::token::TokenConfig;
+use tenfour_ops::audit::AuditLog;
+use tenfour_ops::audit::buckets::DELIVER_EVERY;
+use tenfour_ops::counters::{Counters, Requests};
+use tenfour_ops::trace::Tracer;
+
+/// Connections at once, unless said otherwise.
+pub const CONNECTIONS_DEFAULT: usize = 1024;
+
+/// How S3 is served.
+#[derive(Debug, Clone)]
+pub struct HttpConfig {
+    /// Where to listen; 127.0.0.1:9000 by default.
+    pub listen: SocketAddr,
+    /// The region that signatures must name; `us-east-1` by default.
+    pub region: String,
+    /// The domain below which a bucket's name may stand in `Host`. Without it, and under all other names, buckets are named in the path only,
+    /// and a host that begins with a bucket's name is refused.
+    pub domain: Option<String>,
+    /// Where signatures of version 2 are taken; in presigned URLs and forms only, by default.
+    pub sigv2: SigV2,
+    /// Connections at once; 1,024 by default. When there are so many, idle ones end for those who come.
+    pub connections_max: usize,
+    /// How long running requests may take to finish after a stop; 20 s by default. Who comes meanwhile is served, too, for most of that time.
+    pub stop_within: Duration,
+    /// The files for TLS; without them, plain HTTP is served.
+    pub tls: Option<TlsFiles>,
+    /// Load balancers that say who their clients are; none by default.
+    pub proxies: Proxies,
+    /// Bodies that go by RDMA; none by default.
+    pub tokens: TokenConfig,
+    /// Where requests are logged; nowhere by default.
+    pub audit: AuditLog,
+    /// Where requests are counted; for themselves by default.
+    pub requests: Arc<Requests>,
+    /// What traces some of them; nothing by default.
+    pub tracer: Tracer,
+    /// What is gathered of the logs of buckets is stored so often; every 5 minutes by default.
+    pub bucket_logs_every: Duration,
+}
+
+impl HttpConfig {
+    /// Counts requests and RDMA token transfers in a gateway's counters.
+    pub fn with_counters(mut self, counters: &Counters) -> Self {
+        self.requests = counters.requests.clone();
+        self.tokens.counters = counters.tokens.clone();
+        self
+    }
+}
+
+impl Default for HttpConfig {
+    fn default() -> Self {
+        Self {
+            listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 9000)),
+            region: "us-east-1".to_owned(),
+            domain: None,
+            sigv2: SigV2::default(),
+            connections_max: CONNECTIONS_DEFAULT,
+            stop_within: Duration::from_secs(20),
+            tls: None,
+            proxies: Proxies::default(),
+            tokens: TokenConfig::default(),
+            audit: AuditLog::default(),
+            requests: Arc::default(),
+            tracer: Tracer::default(),
+            bucket_logs_every: DELIVER_EVERY,
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Query strings.
+
+pub use tenfour_outbound::percent::{percent_decode, percent_encode};
+
+/// The names and values of a query, decoded.
+#[derive(Default)]
+pub struct Query(Vec<(String, String)>);
+
+impl Query {
+    /// Reads it; `None` when it is malformed.
+    pub fn parse(query: Option<&str>) -> Option<Self> {
+        let pairs = query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
+        let decode = |text: &str| percent_decode(text, true);
+        let pair = |pair: &str| {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            Some((decode(name)?, decode(value)?))
+        };
+        pairs.map(pair).collect::<Option<_>>().map(Self)
+    }
+
+    /// The value of a name, the first one.
+    pub fn get(&self, name: &str) -> Option<&str> {
+        self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Whether the name is there.
+    pub fn has(&self, name: &str) -> bool {
+        self.get(name).is_some()
+    }
+
+    /// The names and values, in their order.
+    pub fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
+    }
+
+    /// How many names are there.
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether a name is there twice.
+    pub fn has_duplicates(&self) -> bool {
+        let mut names: Vec<&str> = self.0.iter().map(|(name, _)| name.as_str()).collect();
+        names.sort_unstable();
+        names.windows(2).any(|pair| matches!(pair, [a, b] if a == b))
+    }
+
+    /// Whether one of the names is there.
+    pub fn has_any(&self, names: &[&str]) -> bool {
+        names.iter().any(|name| self.has(name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queries_are_read() {
+        let query = Query::parse(Some("list-type=2&prefix=a%2Fb+c&acl&&x=1=2")).unwrap();
+        assert_eq!(query.get("prefix"), Some("a/b c"));
+        assert_eq!(query.get("acl"), Some(""));
+        assert_eq!(query.get("x"), Some("1=2"));
+        assert!(!query.has("delimiter") && !query.has_duplicates());
+        assert!(Query::parse(Some("a=1&b=2&%61=3")).unwrap().has_duplicates());
+        assert!(Query::parse(Some("a=%")).is_none());
+    }
+}

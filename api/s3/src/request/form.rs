@@ -1,0 +1,261 @@
+//! Receives a browser form (`multipart/form-data`) up to the start of its file, which then streams like the body of a PUT.
+//!
+//! s3s would hold the whole file in memory, so it gets a [`placeholder`] to route, and the real form travels in the request's extensions.
+
+use crate::body::form_file::FileScanner;
+use crate::body::intake::Intake;
+use crate::body::payload::FormFile;
+use crate::errors::{self, Refusal};
+use crate::query::percent_decode;
+use http_body_util::BodyExt as _;
+use hyper::Request;
+use hyper::body::{Body as _, Incoming};
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
+use hyper::http::request::Parts;
+use parking_lot::Mutex;
+use s3s::{Body, S3ErrorCode};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tenfour_ops::pace::Pace;
+use tenfour_ops::transfer::SourceError;
+use tenfour_rdma::UnauthenticatedPeer;
+
+/// Maximum size of everything before the file.
+pub const FIELDS_BYTES_MAX: usize = 256 << 10;
+/// Bytes that are read before the first attempt to parse. Smaller forms arrive whole, so their files can be packed like other small objects.
+const READ_AHEAD_BYTES: usize = 64 << 10;
+const FIELDS_MAX: usize = 100;
+/// The standard allows 72.
+const BOUNDARY_BYTES_MAX: usize = 256;
+/// Stands for the file's name in the values of fields.
+const FILE_NAME: &str = "${filename}";
+
+/// The fields before the file, by lower-case name. Of repeated fields the last one counts.
+pub type Fields = BTreeMap<String, String>;
+
+/// A form whose file is still to be read.
+pub struct Upload {
+    /// With `${filename}` replaced.
+    pub fields: Fields,
+    /// The rest of the body.
+    pub file: FormFile,
+}
+
+/// An authenticated [`Upload`] in the extensions of a request.
+#[derive(Clone)]
+pub struct PendingUpload(Arc<Mutex<Option<Upload>>>);
+
+impl PendingUpload {
+    /// Returns the upload on the first call.
+    pub fn take(&self) -> Option<Upload> {
+        self.0.lock().take()
+    }
+}
+
+/// The error for a body that is not a form.
+pub fn malformed() -> Refusal {
+    let text =
+        "The body of your POST request is not well-formed multipart/form-data with a field named 'file'.";
+    errors::refusal(S3ErrorCode::MalformedPOSTRequest, text)
+}
+
+/// Reads the fields of a form.
+pub async fn receive(
+    mut body: Incoming,
+    intake: &Intake,
+    peer: &UnauthenticatedPeer,
+) -> Result<Upload, Refusal> {
+    let (mut bytes, mut pace) = (Vec::new(), Pace::of_object());
+    for wanted in [READ_AHEAD_BYTES, FIELDS_BYTES_MAX] {
+        while bytes.len() < wanted && !body.is_end_stream() {
+            let frame = pace.wait(intake.next(body.frame())).await.flatten().ok_or(SourceError::TimedOut)?;
+            let frame = frame.and_then(Result::ok).ok_or(SourceError::Truncated)?;
+            let data = frame.into_data().unwrap_or_default();
+            pace.received(data.len());
+            peer.is_heard();
+            bytes.extend_from_slice(&data);
+        }
+        if body.is_end_stream() {
+            intake.ended();
+        }
+        if let Some(Form { boundary, fields, file }) = Form::parse(&bytes) {
+            let mut scanner = FileScanner::new(boundary);
+            let first = scanner.push(file);
+            return Ok(Upload { fields, file: FormFile { first, scanner, body, intake: intake.clone() } });
+        }
+    }
+    Err(malformed())
+}
+
+/// A request that s3s routes to PostObject, carrying `upload`.
+pub fn placeholder(mut parts: Parts, upload: Upload) -> Request<Body> {
+    const BODY: &str = "--x\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\nk\r\n\
+                        --x\r\nContent-Disposition: form-data; name=\"file\"\r\n\r\n\r\n--x--\r\n";
+    parts.headers.insert(CONTENT_TYPE, HeaderValue::from_static("multipart/form-data; boundary=x"));
+    parts.headers.insert(CONTENT_LENGTH, BODY.len().into());
+    parts.extensions.insert(PendingUpload(Arc::new(Mutex::new(Some(upload)))));
+    Request::from_parts(parts, Body::from(BODY.to_owned()))
+}
+
+/// The parsed start of a form.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Form<'a> {
+    /// With its two leading hyphens.
+    pub boundary: &'a [u8],
+    /// With `${filename}` replaced.
+    pub fields: Fields,
+    /// The input from the first byte of the file on.
+    pub file: &'a [u8],
+}
+
+impl<'a> Form<'a> {
+    /// `None` if the bytes are malformed, or end before the file starts.
+    pub fn parse(bytes: &'a [u8]) -> Option<Self> {
+        let (boundary, mut rest) = split(bytes.trim_ascii_start(), b"\r\n")?;
+        if boundary.len() > BOUNDARY_BYTES_MAX || !boundary.starts_with(b"--") {
+            return None;
+        }
+        let separator = [b"\r\n", boundary, b"\r\n"].concat();
+        let mut fields = Fields::new();
+        for _ in 0..=FIELDS_MAX {
+            let (headers, content) = split(rest, b"\r\n\r\n")?;
+            let mut headers =
+                std::str::from_utf8(headers).ok()?.lines().filter_map(|line| line.split_once(':'));
+            let (_, disposition) =
+                headers.find(|(name, _)| name.eq_ignore_ascii_case("content-disposition"))?;
+            let parameters = Parameters::parse(disposition)?;
+            let name = parameters.get("name")?.to_ascii_lowercase();
+            if name == "file" {
+                let fields = with_file_name(fields, &parameters.file_name()?)?;
+                return Some(Self { boundary, fields, file: content });
+            }
+            let (value, next) = split(content, &separator)?;
+            fields.insert(name, std::str::from_utf8(value).ok()?.to_owned());
+            rest = next;
+        }
+        None
+    }
+}
+
+/// `None` if the result would be too large.
+fn with_file_name(mut fields: Fields, file_name: &str) -> Option<Fields> {
+    let count: usize = fields.values().map(|value| value.matches(FILE_NAME).count()).sum();
+    if count * file_name.len() > FIELDS_BYTES_MAX {
+        return None;
+    }
+    for value in fields.values_mut() {
+        *value = value.replace(FILE_NAME, file_name);
+    }
+    Some(fields)
+}
+
+/// What is before and behind the first such bytes.
+fn split<'a>(bytes: &'a [u8], at: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
+    let found = memchr::memmem::find(bytes, at)?;
+    Some((&bytes[..found], &bytes[found + at.len()..]))
+}
+
+/// What a `Content-Disposition` says behind `form-data`.
+struct Parameters<'a>(Vec<(&'a str, String)>);
+
+impl<'a> Parameters<'a> {
+    /// `; name=value; name="value"`.
+    fn parse(disposition: &'a str) -> Option<Self> {
+        let (_, mut rest) = disposition.split_once(';')?;
+        let mut found = Vec::new();
+        while !rest.trim().is_empty() {
+            let (name, value) = rest.split_once('=')?;
+            let (value, behind) = match value.strip_prefix('"') {
+                Some(value) => quoted(value)?,
+                None => {
+                    let (value, behind) = value.split_at(value.find(';').unwrap_or(value.len()));
+                    (value.trim().to_owned(), behind)
+                }
+            };
+            found.push((name.trim(), value));
+            let (nothing, next) = behind.split_once(';').unwrap_or((behind, ""));
+            if !nothing.trim().is_empty() {
+                return None;
+            }
+            rest = next;
+        }
+        Some(Self(found))
+    }
+
+    fn get(&self, name: &str) -> Option<&str> {
+        self.0.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
+    }
+
+    /// Empty when none is given.
+    fn file_name(&self) -> Option<String> {
+        let path = match self.get("filename*") {
+            // `utf-8''a%20b`: .NET sends it too, and has the other one in base64 where it is not ASCII.
+            Some(encoded) => percent_decode(encoded.splitn(3, '\'').nth(2)?, false)?,
+            None => self.get("filename").unwrap_or_default().to_owned(),
+        };
+        path.rsplit(['/', '\\']).next().map(str::to_owned)
+    }
+}
+
+/// The value up to the quote that ends it, and what follows. A backslash stands for itself but before a quote or another one: Go
+/// escapes these two, and old browsers send `C:\a\b` as it is. Today's send a quote as `%22`.
+fn quoted(text: &str) -> Option<(String, &str)> {
+    let (mut value, mut rest) = (String::new(), text.chars());
+    loop {
+        match rest.next()? {
+            '"' => return Some((value, rest.as_str())),
+            '\\' if rest.as_str().starts_with(['"', '\\']) => value.extend(rest.next()),
+            other => value.push(other),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FORM: &str = "--x\r\nContent-Disposition: form-data; name=\"key\"\r\nContent-Length: 13\r\n\r\na/${filename}\r\n\
+                        --x\r\ncontent-disposition: form-data; name=\"empty\"\r\n\r\n\r\n\
+                        --x\r\nContent-Disposition: form-data; name=x-amz-meta-name\r\n\r\n${filename}\r\n\
+                        --x\r\nContent-Disposition: form-data; name=\"file\"; filename=\"C:\\b\\c d.png\"\r\n\
+                        Content-Type: image/png\r\nContent-Length: 4\r\n\r\n\r\n--\r\n--x--\r\n";
+
+    /// The key of `FORM` when its file is sent so.
+    fn key(file: &str) -> Option<String> {
+        let form = FORM.replace("name=\"file\"; filename=\"C:\\b\\c d.png\"", file);
+        Form::parse(form.as_bytes())?.fields.remove("key")
+    }
+
+    #[test]
+    fn every_client_s_way_to_name_a_file_is_known() {
+        for (file, expected) in [
+            // .NET, Go, browsers of today and of old.
+            ("name=file; filename=x.png; filename*=utf-8''x.png", "a/x.png"),
+            ("name=file; filename=\"=?utf-8?B?w6QvYg==?=\"; filename*=utf-8''%C3%A4%20b", "a/ä b"),
+            (r#"name="file"; filename="a \"b\"; c\\""#, "a/"),
+            (r#"name="file"; filename="a \"b\"; c""#, "a/a \"b\"; c"),
+            (r#"name="file"; filename="a %22b""#, "a/a %22b"),
+            (r#"name="file"; filename="\\host\b\c""#, "a/c"),
+            (r#"filename="name=";name="file";"#, "a/name="),
+            (r#"name="file"; filename="""#, "a/"),
+            (r#"name="file""#, "a/"),
+        ] {
+            assert_eq!(key(file).as_deref(), Some(expected), "{file}");
+        }
+        for file in [r#"name="file"; filename="a"#, r#"name="file"; filename="a"b""#, "name=file; filename"] {
+            assert_eq!(key(file), None, "{file}");
+        }
+    }
+
+    #[test]
+    fn malformed_and_oversized_forms_are_rejected() {
+        assert_eq!(Form::parse(FORM.as_bytes()).unwrap().file, b"\r\n--\r\n--x--\r\n");
+        for cut in 0..FORM.find("name=\"file\"").unwrap() {
+            assert_eq!(Form::parse(&FORM.as_bytes()[..cut]), None, "{cut}");
+        }
+        let long_boundary = FORM.replace("--x", &"-".repeat(BOUNDARY_BYTES_MAX + 1));
+        assert_eq!(Form::parse(long_boundary.as_bytes()), None);
+        let long_key = FORM.replace("c d.png", &"n".repeat(1000)).replace("a/", &FILE_NAME.repeat(1000));
+        assert_eq!(Form::parse(long_key.as_bytes()), None);
+    }
+}

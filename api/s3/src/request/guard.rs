@@ -1,0 +1,333 @@
+//! What is refused before the S3 library sees a request, and what the request says of its body.
+//!
+//! The library verifies signatures, but (in the version that is pinned) does not mind headers that nobody signed, takes
+//! SigV2 everywhere, and holds a whole aws-chunked chunk in memory. So, in front of it: every `x-amz-*` header must be
+//! among the signed ones; there is at most one kind of signature, and it is one that is allowed; the length of the body is
+//! known and bounded. Unsigned requests may read, upload whole objects and delete objects, at most.
+//! Nothing here decides who may do what; what the decision may want to know of the request
+//! is noted here, as the client sent it.
+
+use super::auth;
+use super::auth::told::Told;
+use super::form::FIELDS_BYTES_MAX;
+use super::host::names_object;
+use super::normalize::document::XML_BYTES_MAX;
+use super::signature::{Rules, SignatureKind, signature_kind};
+use super::{hoisted, host, normalize, unsupported};
+use crate::body::payload::{Framing, Payload};
+use crate::errors::{self, Refusal};
+use crate::query::Query;
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Method, header};
+use s3s::S3ErrorCode;
+use tenfour_ops::requester::Arrival;
+use tenfour_types::limits::PUT_BYTES_MAX;
+use tenfour_types::rdma_token::headers::CONTROL_PREFIXES;
+
+/// Most tags in it: the library makes some hundred bytes of an empty one. That list has 160,000.
+pub const XML_TAGS_MAX: usize = 200_000;
+/// Maximum size of a browser form: its file, and fields before and after it.
+const FORM_BYTES_MAX: u64 = PUT_BYTES_MAX + 2 * FIELDS_BYTES_MAX as u64;
+/// Headers that must not come twice, since their readers would take different ones.
+const SINGLE_HEADERS: [&str; 16] = [
+    "authorization",
+    "content-type",
+    "date",
+    "if-match",
+    "if-none-match",
+    "host",
+    "content-length",
+    "content-md5",
+    "x-amz-content-sha256",
+    "x-amz-copy-source",
+    "x-amz-date",
+    "x-amz-decoded-content-length",
+    "x-amz-rdma-token",
+    "x-amz-security-token",
+    "x-amz-trailer",
+    "x-rdma-info",
+];
+/// Subresources whose PUT has an XML body, or none.
+const NOT_BYTES: [&str; 10] = [
+    "acl",
+    "tagging",
+    "retention",
+    "legal-hold",
+    "torrent",
+    "encryption",
+    "renameObject",
+    "attributes",
+    "restore",
+    "annotation",
+];
+
+/// A request that may go on to the library.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Admitted {
+    /// How it proves who sent it.
+    pub signature: SignatureKind,
+    /// When its body is the bytes of an object or a part.
+    pub payload: Option<Payload>,
+}
+
+/// Admits a request, or says why not. Adds the headers that were sent in the query.
+pub fn admit(parts: &mut Parts, rules: &Rules) -> Result<Admitted, Refusal> {
+    let query = Query::parse(parts.uri.query())
+        .ok_or_else(|| errors::refusal(S3ErrorCode::InvalidURI, "The query of the URI is malformed."))?;
+    no_duplicates(&parts.headers)?;
+    no_s3_control(parts)?;
+    let signature = signature_kind(parts, &query, rules)?;
+    hoisted::merge(&mut parts.headers, &parts.method, &query, &signature)?;
+    unsupported::check_preconditions(&parts.method, &parts.headers)?;
+    if let Some(arrival) = parts.extensions.get::<Arrival>() {
+        // Policies must see the same values as the operation.
+        let canonical = normalize::canonical(&parts.headers).map(|headers| {
+            let mut canonical = parts.clone();
+            canonical.headers = headers;
+            canonical
+        });
+        let seen = canonical.as_ref().unwrap_or(parts);
+        arrival.tells(Told::new(seen, &signature, arrival.is_tls, is_control(parts, rules)));
+    }
+    let length = content_length(&parts.headers)?;
+    let is_bytes = is_bytes(parts, &query, rules);
+    let is_anonymous = signature == SignatureKind::Anonymous;
+    // A path that cannot be a bucket's is nothing to strangers either.
+    if is_anonymous
+        && !(may_be_anonymous(parts, &query, rules, is_bytes) && bucket_name(parts, rules).is_ok())
+    {
+        return Err(errors::refusal(S3ErrorCode::AccessDenied, "Access Denied"));
+    }
+    if !is_bytes {
+        let most = if signature == SignatureKind::Form { FORM_BYTES_MAX } else { XML_BYTES_MAX };
+        return match length {
+            Some(length) if length > most => Err(too_large(most)),
+            None if signature == SignatureKind::Form => Err(no_length()),
+            _ => Ok(Admitted { signature, payload: None }),
+        };
+    }
+    let payload = payload(&parts.headers, &signature, length)?;
+    if payload.size > PUT_BYTES_MAX {
+        return Err(too_large(PUT_BYTES_MAX));
+    }
+    Ok(Admitted { signature, payload: Some(payload) })
+}
+
+/// Clients such as Terraform try S3 Control for the tags of a bucket, and fall back to the S3 API on `MethodNotAllowed`.
+fn no_s3_control(parts: &Parts) -> Result<(), Refusal> {
+    if parts.uri.path().starts_with("/v20180820/") && parts.headers.contains_key("x-amz-account-id") {
+        let text = "The S3 Control API is not supported. For the tags of a bucket, use GetBucketTagging and PutBucketTagging.";
+        return Err(errors::refusal(S3ErrorCode::MethodNotAllowed, text));
+    }
+    Ok(())
+}
+
+/// Reads without a body, PUTs of whole objects, and deletes of objects.
+fn may_be_anonymous(parts: &Parts, query: &Query, rules: &Rules, is_bytes: bool) -> bool {
+    let has_body = parts.headers.contains_key(header::TRANSFER_ENCODING)
+        || parts.headers.get(header::CONTENT_LENGTH).is_some_and(|length| length != "0");
+    match parts.method {
+        Method::GET | Method::HEAD => !has_body,
+        Method::PUT => is_bytes && !query.has("uploadId"),
+        Method::DELETE => !has_body && names_object(parts, rules),
+        Method::POST => query.has("delete") && !names_object(parts, rules),
+        _ => false,
+    }
+}
+
+fn too_large(most: u64) -> Refusal {
+    let text =
+        format!("Your proposed upload exceeds the maximum allowed size of {most} bytes for this request.");
+    errors::refusal(S3ErrorCode::EntityTooLarge, text)
+}
+
+fn no_length() -> Refusal {
+    errors::refusal(S3ErrorCode::MissingContentLength, "You must provide the Content-Length HTTP header.")
+}
+
+fn no_duplicates(headers: &HeaderMap) -> Result<(), Refusal> {
+    match SINGLE_HEADERS.iter().find(|&&name| headers.get_all(name).iter().count() > 1) {
+        Some(name) => {
+            let text = format!("The header {name} was sent more than once.");
+            Err(errors::refusal(S3ErrorCode::InvalidRequest, text))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Whether the request's body is the bytes of an object or a part.
+fn is_bytes(parts: &Parts, query: &Query, rules: &Rules) -> bool {
+    parts.method == Method::PUT
+        && !parts.headers.contains_key("x-amz-copy-source")
+        && !query.has_any(&NOT_BYTES)
+        && !is_control(parts, rules)
+        && names_object(parts, rules)
+}
+
+/// Says what a bucket's name looks like when the path has one that is not valid: the library's own refusal has no text.
+pub fn bucket_name(parts: &Parts, rules: &Rules) -> Result<(), Refusal> {
+    let path = parts.uri.path().trim_start_matches('/');
+    let name = path.split_once('/').map_or(path, |(name, _)| name);
+    if name.is_empty() || name.contains('%') || host::is_bucket(&parts.headers, rules) {
+        return Ok(());
+    }
+    auth::bucket_name(name).map(drop)
+}
+
+/// Whether it is a control request of S3 over RDMA.
+pub fn is_control(parts: &Parts, rules: &Rules) -> bool {
+    CONTROL_PREFIXES.iter().any(|prefix| parts.uri.path().starts_with(prefix))
+        && !host::is_bucket(&parts.headers, rules)
+}
+
+fn content_length(headers: &HeaderMap) -> Result<Option<u64>, Refusal> {
+    number(headers, header::CONTENT_LENGTH.as_str())
+}
+
+fn number(headers: &HeaderMap, name: &str) -> Result<Option<u64>, Refusal> {
+    let Some(value) = headers.get(name) else { return Ok(None) };
+    let digits = value.to_str().ok().filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
+    match digits.and_then(|text| text.parse().ok()) {
+        Some(number) => Ok(Some(number)),
+        None => {
+            Err(errors::refusal(S3ErrorCode::InvalidArgument, format!("The header {name} is not a number.")))
+        }
+    }
+}
+
+fn payload(headers: &HeaderMap, signature: &SignatureKind, length: Option<u64>) -> Result<Payload, Refusal> {
+    let (framing, sha256) = framing(headers)?;
+    let is_bound = match signature {
+        SignatureKind::Header(_) => true,
+        // Nothing is signed, so that nothing is left out.
+        SignatureKind::Anonymous => framing == Framing::UnsignedChunks,
+        _ => false,
+    };
+    if framing != Framing::Plain && !is_bound {
+        let text = "Chunked payloads must be authenticated by the Authorization header.";
+        return Err(errors::refusal(S3ErrorCode::InvalidRequest, text));
+    }
+    let size = match framing {
+        Framing::Plain => length,
+        _ => number(headers, "x-amz-decoded-content-length")?,
+    };
+    Ok(Payload { size: size.ok_or_else(no_length)?, framing, sha256 })
+}
+
+fn framing(headers: &HeaderMap) -> Result<(Framing, Option<[u8; 32]>), Refusal> {
+    let Some(value) = headers.get("x-amz-content-sha256") else { return Ok((Framing::Plain, None)) };
+    Ok(match value.to_str().unwrap_or_default() {
+        "UNSIGNED-PAYLOAD" => (Framing::Plain, None),
+        "STREAMING-UNSIGNED-PAYLOAD-TRAILER" => (Framing::UnsignedChunks, None),
+        "STREAMING-AWS4-HMAC-SHA256-PAYLOAD" => (Framing::SignedChunks { trailers: false }, None),
+        "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER" => (Framing::SignedChunks { trailers: true }, None),
+        text if text.starts_with("STREAMING-AWS4-ECDSA") => {
+            let text = "Signatures of version 4A are not supported; sign with AWS4-HMAC-SHA256.";
+            return Err(errors::refusal(S3ErrorCode::NotImplemented, text));
+        }
+        text => {
+            let mut sha256 = [0; 32];
+            if hex::decode_to_slice(text, &mut sha256).is_err() {
+                let text = "x-amz-content-sha256 must be UNSIGNED-PAYLOAD, STREAMING-UNSIGNED-PAYLOAD-TRAILER, \
+                            STREAMING-AWS4-HMAC-SHA256-PAYLOAD, STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER, or a valid \
+                            sha256 value.";
+                return Err(errors::refusal(S3ErrorCode::InvalidArgument, text));
+            }
+            (Framing::Plain, Some(sha256))
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::signature::SigV2;
+    use super::super::test_requests::{authorization, parts, refused, rules};
+    use super::*;
+
+    #[test]
+    fn lengths_are_known_and_bounded() {
+        let signed = authorization("host;x-amz-content-sha256;x-amz-decoded-content-length;x-amz-trailer");
+        let put = |headers: &[(&str, &str)]| {
+            let all: Vec<_> =
+                [("authorization", signed.as_str())].into_iter().chain(headers.iter().copied()).collect();
+            admit(&mut parts("PUT", "/b/k", &all), &rules(SigV2::Off))
+                .map_err(|refusal| refusal.code().to_owned())
+        };
+        assert_eq!(put(&[("x-amz-content-sha256", "UNSIGNED-PAYLOAD")]).unwrap_err(), "MissingContentLength");
+        let chunked =
+            [("x-amz-content-sha256", "STREAMING-UNSIGNED-PAYLOAD-TRAILER"), ("content-length", "9")];
+        assert_eq!(put(&chunked).unwrap_err(), "MissingContentLength");
+        let chunked = [chunked[0], chunked[1], ("x-amz-decoded-content-length", "5")];
+        let payload = put(&chunked).unwrap().payload.unwrap();
+        assert_eq!((payload.size, payload.framing), (5, Framing::UnsignedChunks));
+        assert_eq!(put(&[("content-length", "5368709121")]).unwrap_err(), "EntityTooLarge");
+        assert_eq!(
+            put(&[("content-length", "5"), ("x-amz-content-sha256", "nonsense")]).unwrap_err(),
+            "InvalidArgument"
+        );
+        let ecdsa = "STREAMING-AWS4-ECDSA-P256-SHA256-PAYLOAD";
+        assert_eq!(
+            put(&[("content-length", "5"), ("x-amz-content-sha256", ecdsa)]).unwrap_err(),
+            "NotImplemented"
+        );
+        let post = parts("POST", "/b?delete", &[("authorization", &signed), ("content-length", "4194305")]);
+        assert_eq!(refused(&post, SigV2::Off), "EntityTooLarge");
+        let form = [("content-type", "multipart/form-data; boundary=x")];
+        assert_eq!(refused(&parts("POST", "/b", &form), SigV2::Off), "MissingContentLength");
+        let form = [form[0], ("content-length", "6000000000")];
+        assert_eq!(refused(&parts("POST", "/b", &form), SigV2::Off), "EntityTooLarge");
+    }
+
+    #[test]
+    fn who_signs_nothing_reads_and_sends_objects_at_most() {
+        let is_admitted = |method: &str, uri: &str, headers: &[(&str, &str)]| {
+            admit(&mut parts(method, uri, headers), &rules(SigV2::Off)).is_ok()
+        };
+        assert!(
+            is_admitted("GET", "/bucket?list-type=2", &[])
+                && is_admitted("HEAD", "/bucket/k", &[("content-length", "0")])
+        );
+        assert!(is_admitted("PUT", "/bucket/k", &[("content-length", "5")]));
+        let chunked = |kind| {
+            [("content-length", "9"), ("x-amz-decoded-content-length", "5"), ("x-amz-content-sha256", kind)]
+        };
+        assert!(is_admitted("PUT", "/bucket/k", &chunked("STREAMING-UNSIGNED-PAYLOAD-TRAILER")));
+        assert!(!is_admitted("PUT", "/bucket/k", &chunked("STREAMING-AWS4-HMAC-SHA256-PAYLOAD")));
+        for (method, uri) in [
+            ("GET", "/bucket/k"),
+            ("PUT", "/bucket"),
+            ("PUT", "/bucket?policy"),
+            ("PUT", "/bucket/k?tagging"),
+            ("PUT", "/bucket/k?partNumber=1&uploadId=x"),
+            ("POST", "/bucket/k?uploads"),
+            ("DELETE", "/bucket/k"),
+        ] {
+            assert_eq!(
+                refused(&parts(method, uri, &[("content-length", "5")]), SigV2::Off),
+                "AccessDenied",
+                "{method} {uri}"
+            );
+        }
+    }
+
+    #[test]
+    fn bytes_to_store_are_told_from_other_bodies() {
+        let signed = authorization("host;x-amz-copy-source");
+        let is_bytes = |method: &str, uri: &str, headers: &[(&str, &str)]| {
+            let all: Vec<_> = [("authorization", signed.as_str()), ("content-length", "3")]
+                .into_iter()
+                .chain(headers.iter().copied())
+                .collect();
+            admit(&mut parts(method, uri, &all), &rules(SigV2::Off)).unwrap().payload.is_some()
+        };
+        assert!(is_bytes("PUT", "/bucket/key", &[]));
+        assert!(is_bytes("PUT", "/bucket/key?partNumber=1&uploadId=x", &[]));
+        assert!(is_bytes("PUT", "/key", &[("host", "bucket.s3.example:9000")]));
+        assert!(!is_bytes("PUT", "/", &[("host", "bucket.s3.example:9000")]));
+        assert!(!is_bytes("PUT", "/bucket", &[]));
+        assert!(!is_bytes("PUT", "/bucket/", &[]));
+        assert!(!is_bytes("PUT", "/bucket/key?tagging", &[]));
+        assert!(!is_bytes("PUT", "/bucket/key", &[("x-amz-copy-source", "/b/k")]));
+        assert!(!is_bytes("POST", "/bucket/key?uploads", &[]));
+    }
+}

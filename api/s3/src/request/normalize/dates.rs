@@ -1,0 +1,130 @@
+//! Dates that are not written as the library wants them: the SDK for Java has days of one digit, that for Rust parts of a second, HTTP has two
+//! older forms (RFC 9110, section 5.6.7), and `Expires` may be any text.
+
+use hyper::HeaderMap;
+use hyper::header::{HeaderName, HeaderValue};
+use s3s::dto::{Timestamp, TimestampFormat};
+use tenfour_ops::dates::http_date;
+use time::format_description::well_known::{Iso8601, Rfc2822, Rfc3339};
+use time::{OffsetDateTime, PrimitiveDateTime};
+
+/// Where such dates stand, and whether what is no date means nothing there (RFC 9110, section 13.1.3). A copy is not made on a condition that
+/// nobody understood.
+const DATES: [(&str, bool); 7] = [
+    ("expires", true),
+    ("if-modified-since", true),
+    ("if-unmodified-since", true),
+    ("x-amz-copy-source-if-modified-since", false),
+    ("x-amz-copy-source-if-unmodified-since", false),
+    ("x-amz-if-match-initiated-time", false),
+    ("x-amz-if-match-last-modified-time", false),
+];
+
+/// What to put in the place of those that the library would refuse; nothing, for what means nothing.
+pub fn changes(headers: &HeaderMap) -> Vec<(HeaderName, Option<HeaderValue>)> {
+    let change = |(name, may_be_none): (&'static str, bool)| {
+        let mut values = headers.get_all(name).iter();
+        let (Some(value), None) = (values.next(), values.next()) else { return None };
+        let text = value.to_str().unwrap_or_default();
+        if value.is_empty() || Timestamp::parse(TimestampFormat::HttpDate, text).is_ok() {
+            return None;
+        }
+        let date = rewritten(text).and_then(|date| HeaderValue::from_str(&date).ok());
+        (date.is_some() || may_be_none).then(|| (HeaderName::from_static(name), date))
+    };
+    DATES.into_iter().filter_map(change).collect()
+}
+
+/// The date as HTTP has it, to the second.
+pub fn rewritten(text: &str) -> Option<String> {
+    Some(http_date(u64::try_from(parse(text)?.unix_timestamp()).ok()?.saturating_mul(1000)))
+}
+
+/// The date in RFC 3339 format, if `text` is in another one.
+pub fn rfc3339(text: &str) -> Option<String> {
+    OffsetDateTime::parse(text, &Rfc3339).err().and_then(|_| parse(text)?.format(&Rfc3339).ok())
+}
+
+/// Parses a date in any format that clients send.
+pub fn parse(text: &str) -> Option<OffsetDateTime> {
+    let http = text.trim().replace(" UTC", " GMT");
+    let (second, rest) = http.split_once('.').unwrap_or((&http, ""));
+    let zone = rest.trim_start_matches(|digit: char| digit.is_ascii_digit());
+    let parsed = |text: &str| OffsetDateTime::parse(text, &Rfc2822).ok();
+    parsed(&format!("{second}{zone}")).or_else(|| parsed(&renewed(&http)?)).or_else(|| parse_iso(text))
+}
+
+/// Parses ISO 8601, basic or extended. The time defaults to midnight, and the zone to UTC.
+pub fn parse_iso(text: &str) -> Option<OffsetDateTime> {
+    let mut text = text.trim().to_owned();
+    match text.as_bytes() {
+        [_, _, _, _, b'-', _, _, b'-', _, _] => text.push_str("T00:00:00"),
+        // strftime's `%z` has no colon, even after a time that has some.
+        [.., b'+' | b'-', b'0'..=b'9', b'0'..=b'9', b'0'..=b'9', b'0'..=b'9'] if text.contains(':') => {
+            text.insert(text.len() - 2, ':');
+        }
+        _ => {}
+    }
+    let zoned = OffsetDateTime::parse(&text, &Iso8601::DEFAULT);
+    zoned
+        .or_else(|_| PrimitiveDateTime::parse(&text, &Iso8601::DEFAULT).map(PrimitiveDateTime::assume_utc))
+        .ok()
+}
+
+/// A date in an older form of HTTP, in the order of today's.
+fn renewed(text: &str) -> Option<String> {
+    let words: Vec<&str> = text.split_ascii_whitespace().collect();
+    match *words {
+        // Tuesday, 09-Aug-22 01:01:01 GMT
+        [weekday, date, time, "GMT"] => {
+            Some(format!("{}, {} {time} GMT", weekday.get(..3)?, date.replace('-', " ")))
+        }
+        // Tue Aug  9 01:01:01 2022
+        [weekday, month, day, time, year] => Some(format!("{weekday}, {day} {month} {year} {time} GMT")),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What a header becomes; `None` when it stays.
+    fn changed(name: &'static str, value: &'static str) -> Option<Option<String>> {
+        let headers =
+            HeaderMap::from_iter([(HeaderName::from_static(name), HeaderValue::from_static(value))]);
+        let change = changes(&headers).pop()?.1;
+        Some(change.map(|value| value.to_str().unwrap().to_owned()))
+    }
+
+    #[test]
+    fn dates_become_those_of_http() {
+        for (name, _) in DATES {
+            assert_eq!(changed(name, "Tue, 09 Aug 2022 01:01:01 GMT"), None, "{name}");
+            assert_eq!(changed(name, ""), None, "{name}");
+            for date in [
+                "Tue, 9 Aug 2022 01:01:01 GMT",
+                "Tue, 09 Aug 2022 01:01:01.123 GMT",
+                "Tuesday, 09-Aug-22 01:01:01 GMT",
+                "Tue Aug  9 01:01:01 2022",
+            ] {
+                let expected = "Tue, 09 Aug 2022 01:01:01 GMT".to_owned();
+                assert_eq!(changed(name, date), Some(Some(expected)), "{name}: {date}");
+            }
+        }
+    }
+
+    #[test]
+    fn what_is_no_date_goes_where_it_means_nothing() {
+        for text in ["0", "never", "Tue, 9 Aug", ".", "Tue Aug 9 2022 GMT", "T, 09-Aug-22 01:01:01 GMT"] {
+            assert_eq!(changed("expires", text), Some(None), "{text}");
+            assert_eq!(changed("if-modified-since", text), Some(None), "{text}");
+            assert_eq!(changed("x-amz-copy-source-if-unmodified-since", text), None, "{text}");
+        }
+        let mut twice = HeaderMap::new();
+        for _ in 0..2 {
+            twice.append("expires", HeaderValue::from_static("0"));
+        }
+        assert_eq!(changes(&twice), []);
+    }
+}

@@ -1,0 +1,140 @@
+//! The bodies of requests that are XML: which they are, and their way to the library when their signature was verified.
+
+use super::xml::plain;
+use crate::body::buffered::{is_framed, verify};
+use crate::body::expected::Expected;
+use crate::errors::s3;
+use crate::query::Query;
+use crate::request::subresource::no_subresource;
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Method};
+use s3s::{Body, S3Request, S3Result};
+use tenfour_ops::transfer::SourceError;
+
+/// Largest body of a request that is not an object's or a part's bytes: a multi-delete of 1,000 keys, or the list of
+/// 10,000 parts with their checksums.
+pub const XML_BYTES_MAX: u64 = 4 << 20;
+/// Subresources that a PUT gives as a document of XML.
+const SUBRESOURCES: [&str; 16] = [
+    "accelerate",
+    "cors",
+    "encryption",
+    "legal-hold",
+    "lifecycle",
+    "logging",
+    "notification",
+    "object-lock",
+    "ownershipControls",
+    "publicAccessBlock",
+    "replication",
+    "requestPayment",
+    "retention",
+    "tagging",
+    "versioning",
+    "website",
+];
+
+/// Tags of a bucket that is to be made, which the library leaves out: a document of them alone.
+#[derive(Clone)]
+pub struct BucketTags(pub String);
+
+/// The content of `<BlockedEncryptionTypes>`, an element that s3s does not know.
+#[derive(Clone)]
+pub struct BlockedEncryptionTypes(pub String);
+
+/// Whether a body that is not an object's bytes is a document of an operation that is there: keys to delete, a list of parts, the
+/// configuration of a bucket.
+pub fn is_document(parts: &Parts) -> bool {
+    let query = parts.uri.query();
+    let has_any = |names: &[&str]| Query::parse(query).is_some_and(|query| query.has_any(names));
+    match parts.method {
+        Method::POST => has_any(&["delete", "uploadId"]),
+        Method::PUT => {
+            !parts.headers.contains_key("x-amz-copy-source")
+                && (has_any(&SUBRESOURCES) || no_subresource("CreateBucket", query).is_ok())
+        }
+        _ => false,
+    }
+}
+
+/// The document of a request as the library reads it. What digests and signatures are of is the body as it came.
+pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
+    let most = usize::try_from(XML_BYTES_MAX).unwrap_or(usize::MAX);
+    // What else may be wrong with it is answered where it is received.
+    let received = request.input.store_all_limited(most).await;
+    let xml = received.map_err(|_| s3(SourceError::SignatureMismatch))?;
+    if is_framed(&request.headers) {
+        let expected = Expected::of_document(&request.headers, request.uri.query()).map_err(s3)?;
+        let trailers = request.trailing_headers.as_ref().and_then(s3s::TrailingHeaders::take);
+        verify(&xml, &expected, &texts(&trailers.unwrap_or_default())).map_err(s3)?;
+    }
+    if xml.is_empty() {
+        return Ok(Body::empty());
+    }
+    let document = plain(&xml).map_err(s3)?;
+    if let Some(tags) = bucket_tags(&document) {
+        request.extensions.insert(tags);
+    }
+    if let Some((rest, blocked)) = split_blocked_types(&document) {
+        request.extensions.insert(blocked);
+        return Ok(rest.into());
+    }
+    Ok(document.into())
+}
+
+/// An encryption configuration without its blocked types, and these.
+fn split_blocked_types(document: &[u8]) -> Option<(String, BlockedEncryptionTypes)> {
+    let text = std::str::from_utf8(document)
+        .ok()
+        .filter(|text| text.starts_with("<ServerSideEncryptionConfiguration>"))?;
+    let (before, rest) = text.split_once("<BlockedEncryptionTypes>")?;
+    let (blocked, after) = rest.rsplit_once("</BlockedEncryptionTypes>")?;
+    Some(([before, after].concat(), BlockedEncryptionTypes(blocked.to_owned())))
+}
+
+/// Those in the configuration of a new bucket.
+fn bucket_tags(document: &[u8]) -> Option<BucketTags> {
+    let text = std::str::from_utf8(document).ok()?.strip_prefix("<CreateBucketConfiguration>")?;
+    let (_, tags) = text.split_once("<Tags>")?;
+    let (tags, _) = tags.split_once("</Tags>")?;
+    Some(BucketTags(format!("<Tagging><TagSet>{tags}</TagSet></Tagging>")))
+}
+
+fn texts(headers: &HeaderMap) -> Vec<(String, String)> {
+    let text = |value: &hyper::header::HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
+    headers.iter().map(|(name, value)| (name.as_str().to_owned(), text(value))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hyper::Request;
+
+    #[test]
+    fn documents_are_told_from_other_bodies() {
+        let is = |method: &str, uri: &str| {
+            is_document(&Request::builder().method(method).uri(uri).body(()).unwrap().into_parts().0)
+        };
+        for uri in ["/b?delete", "/b?delete=", "/b/k?uploadId=u"] {
+            assert!(is("POST", uri), "{uri}");
+        }
+        assert!(is("PUT", "/b") && is("PUT", "/b?x-id=CreateBucket"));
+        assert!(is("PUT", "/b?tagging") && is("PUT", "/b/k?retention&versionId=v"));
+        assert!(
+            !is("POST", "/b/k?uploads") && !is("PUT", "/b?policy") && !is("GET", "/b") && !is("DELETE", "/b")
+        );
+    }
+
+    #[test]
+    fn tags_of_a_new_bucket_are_found() {
+        let configuration = "<CreateBucketConfiguration><LocationConstraint>x</LocationConstraint><Tags><Tag><Key>a</Key>\
+                             <Value>&lt;/Tags></Value></Tag></Tags></CreateBucketConfiguration>";
+        let tags = bucket_tags(configuration.as_bytes()).unwrap().0;
+        assert!(
+            tags.starts_with("<Tagging><TagSet><Tag>") && tags.ends_with("</Tag></TagSet></Tagging>"),
+            "{tags}"
+        );
+        assert!(bucket_tags(b"<CreateBucketConfiguration></CreateBucketConfiguration>").is_none());
+        assert!(bucket_tags(b"<Tagging><Tags></Tags></Tagging>").is_none());
+    }
+}

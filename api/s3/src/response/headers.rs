@@ -1,0 +1,174 @@
+//! Headers of answers: what is known of an object, and what carried its bytes.
+
+use crate::body::expected::print;
+use crate::encoded_words;
+use hyper::HeaderMap;
+use hyper::header::{HeaderName, HeaderValue};
+use tenfour_kms::CustomerKey;
+use tenfour_ops::attributes;
+use tenfour_ops::checksum::header as checksum_header;
+pub use tenfour_ops::dates::{date, http_date};
+use tenfour_ops::encryption::told;
+use tenfour_ops::headers::USER;
+use tenfour_ops::transport::Transports;
+use tenfour_types::{Attributes, Manifest, VersionId};
+
+/// The type of an object whose creator named none.
+const DEFAULT_TYPE: &str = "binary/octet-stream";
+
+/// Says by which door a request came, and what carried the shards that it moved: `http` or `http; fabric=shm,tcp`; `http+verbs` when its
+/// body went by RDMA.
+pub const TRANSPORT: HeaderName = HeaderName::from_static("x-tenfour-transport");
+
+/// The header for shards that went by these transports; a request that moved none has the door's name alone.
+pub fn transport(transports: Transports) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    if let Some(value) = transport_value(transports) {
+        headers.insert(TRANSPORT, value);
+    }
+    headers
+}
+
+/// The header's value for a body that something else than HTTP carried: `http+verbs`, or `http+verbs; fabric=shm`.
+pub fn transport_over(door: &'static str, transports: Transports) -> HeaderValue {
+    let text = (!transports.is_empty()).then(|| format!("{door}; fabric={transports}"));
+    let value = text.and_then(|text| HeaderValue::from_str(&text).ok());
+    value.unwrap_or(HeaderValue::from_static(door))
+}
+
+/// As in [`transport`]; `None` when no shard was moved.
+pub fn transport_value(transports: Transports) -> Option<HeaderValue> {
+    let text = (!transports.is_empty()).then(|| format!("http; fabric={transports}"))?;
+    HeaderValue::from_str(&text).ok()
+}
+
+/// Marks the answer to a HEAD with a range: the library has no place for its status.
+#[derive(Clone, Copy)]
+pub struct Partial;
+
+/// What a GET or HEAD is answered with.
+pub struct Answer<'a> {
+    /// The object.
+    pub manifest: &'a Manifest,
+    /// What belongs to it beside that.
+    pub attributes: &'a Attributes,
+    /// What clients call the version, where it has an id.
+    pub version_id: Option<VersionId>,
+    /// Number of parts, where it is asked for.
+    pub parts: Option<u32>,
+    /// The range, when it is not the whole object.
+    pub range: Option<(u64, u64)>,
+    /// Whether checksums are asked for.
+    pub checksums: bool,
+    /// Standard headers that the request replaces (`response-…`), and by what.
+    pub replaced: &'a [(&'static str, String)],
+    /// The key that the client sent for it (SSE-C).
+    pub customer: Option<&'a CustomerKey>,
+}
+
+impl Answer<'_> {
+    /// The headers.
+    pub fn headers(&self) -> HeaderMap {
+        let manifest = self.manifest;
+        let is_replaced = |name: &str| self.replaced.iter().any(|(known, _)| *known == name);
+        let mut out = HeaderMap::with_capacity(16);
+        let mut put = |name: &str, value: &str| {
+            if let (Ok(name), Ok(value)) =
+                (name.parse::<HeaderName>(), HeaderValue::from_bytes(value.as_bytes()))
+            {
+                out.insert(name, value);
+            }
+        };
+        put("accept-ranges", "bytes");
+        put("etag", &format!("\"{}\"", manifest.etag));
+        put("last-modified", &http_date(manifest.modified_ms));
+        if !is_replaced("content-type") {
+            put("content-type", manifest.headers.get("content-type").unwrap_or(DEFAULT_TYPE));
+        }
+        let others = manifest.headers.0.iter().filter(|(name, _)| name != "content-type");
+        for (name, value) in others.filter(|(name, _)| !is_replaced(name)) {
+            // S3 answers only metadata so: browsers would not find the file's name in such a Content-Disposition.
+            let is_metadata = name.starts_with(USER);
+            put(name, &if is_metadata { encoded_words::encode(value) } else { value.into() });
+        }
+        for (name, value) in self.replaced {
+            put(name, value);
+        }
+        let (first, end) = self.range.unwrap_or((0, manifest.size));
+        put("content-length", &(end - first).to_string());
+        if self.range.is_some() {
+            put("content-range", &format!("bytes {first}-{}/{}", end.saturating_sub(1), manifest.size));
+        }
+        for (name, value) in attributes::told(self.attributes, self.version_id) {
+            put(name, &value);
+        }
+        for (name, value) in told::of_object(self.attributes.encryption.as_deref(), self.customer) {
+            put(name, &value);
+        }
+        if let Some(parts) = self.parts {
+            put("x-amz-mp-parts-count", &parts.to_string());
+        }
+        if self.checksums && (first, end) == (0, manifest.size) {
+            for checksum in &manifest.checksums {
+                put(checksum_header(checksum.kind), &print(checksum));
+                put(
+                    "x-amz-checksum-type",
+                    if checksum.parts.is_some() { "COMPOSITE" } else { "FULL_OBJECT" },
+                );
+            }
+        }
+        out
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tenfour_types::{Body, Checksum, ChecksumKind, CommandId, ETag, Headers, LeaseId};
+
+    #[test]
+    fn answers_name_what_is_known() {
+        let manifest = Manifest {
+            version: CommandId { lease: LeaseId(1), sequence: 1 },
+            size: 10,
+            etag: ETag { md5: [0xab; 16], parts: None },
+            modified_ms: 784_111_777_000,
+            checksums: vec![Checksum { kind: ChecksumKind::Crc32, value: vec![0; 4], parts: None }],
+            headers: Headers(vec![
+                ("x-amz-meta-a".into(), "1".into()),
+                ("cache-control".into(), "no-cache".into()),
+            ]),
+            body: Body::Extents(Vec::new()),
+        };
+        let tags = vec![("a".to_owned(), "b".to_owned())];
+        let attributes = Attributes { tags, legal_hold: true, ..Attributes::default() };
+        let (attributes, version_id) = (&attributes, Some(VersionId { order: 1, nonce: 2 }));
+        let base = Answer {
+            manifest: &manifest,
+            attributes,
+            version_id,
+            parts: None,
+            range: None,
+            checksums: true,
+            replaced: &[],
+            customer: None,
+        };
+        let headers = base.headers();
+        assert_eq!(headers["last-modified"], "Sun, 06 Nov 1994 08:49:37 GMT");
+        assert_eq!(headers["content-type"], "binary/octet-stream");
+        assert_eq!(headers["x-amz-checksum-crc32"], "AAAAAA==");
+        assert_eq!(headers["x-amz-checksum-type"], "FULL_OBJECT");
+        assert_eq!(headers["content-length"], "10");
+        assert_eq!(headers["x-amz-version-id"], "00000000000000010000000000000002");
+        assert_eq!(
+            (&headers["x-amz-tagging-count"], &headers["x-amz-object-lock-legal-hold"]),
+            (&"1".parse().unwrap(), &"ON".parse().unwrap())
+        );
+        let ranged = Answer { range: Some((2, 5)), replaced: &[("cache-control", "a".into())], ..base };
+        let ranged = ranged.headers();
+        assert_eq!(ranged["content-range"], "bytes 2-4/10");
+        assert_eq!(ranged["content-length"], "3");
+        assert!(!ranged.contains_key("x-amz-checksum-crc32"));
+        assert_eq!(ranged["cache-control"], "a");
+    }
+}

@@ -1,0 +1,26 @@
+//! What answers carry: headers, and the bodies that the S3 library does not write as S3 does.
+
+pub(crate) mod early;
+mod explain;
+pub(crate) mod headers;
+pub(crate) mod posted;
+pub mod xml;
+
+pub use explain::RequestSummary;
+use headers::Partial;
+use hyper::StatusCode;
+use s3s::{Body, HttpResponse};
+
+/// Makes an answer of the library one of S3.
+pub fn complete(response: &mut HttpResponse, request: &RequestSummary<'_>) {
+    posted::tell(response);
+    explain::explain(response, request);
+    xml::answer(response);
+    xml::declare_once(response);
+    if response.status() == StatusCode::NOT_MODIFIED {
+        *response.body_mut() = Body::empty();
+    }
+    if response.extensions_mut().remove::<Partial>().is_some() {
+        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+    }
+}

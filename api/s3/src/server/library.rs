@@ -1,0 +1,55 @@
+//! How the S3 library is set up: its limits, and whom it asks who signed a request and whether he may.
+
+use crate::request::auth::AccessCheck;
+use crate::request::credentials::Users;
+use crate::request::host::Below;
+use crate::request::normalize::document;
+use crate::request::signature::CLOCK_SKEW_MAX_SECONDS;
+use crate::service::Operations;
+use hyper::http::Extensions;
+use hyper::{HeaderMap, Method, Uri};
+use s3s::config::{S3Config, StaticConfigProvider};
+use s3s::route::S3Route;
+use s3s::service::S3ServiceBuilder;
+use s3s::{Body, S3Request, S3Response, S3Result};
+use std::sync::Arc;
+use tenfour_ops::key_uses::KeyUses;
+
+/// What it takes of requests.
+pub fn limits() -> Arc<S3Config> {
+    let mut limits = S3Config::default();
+    limits.xml_max_body_size = usize::try_from(document::XML_BYTES_MAX).unwrap_or(usize::MAX);
+    limits.presigned_url_max_skew_time_secs = CLOCK_SKEW_MAX_SECONDS;
+    Arc::new(limits)
+}
+
+/// Over these operations. Below the domain, hosts name buckets.
+pub fn builder(
+    uses: &KeyUses,
+    operations: &Operations,
+    limits: &Arc<S3Config>,
+    domain: Option<&String>,
+) -> S3ServiceBuilder {
+    let mut builder = S3ServiceBuilder::new(operations.clone());
+    builder.set_config(Arc::new(StaticConfigProvider::new(limits.clone())));
+    builder.set_auth(Users::new(uses.backend().clone()));
+    builder.set_access(AccessCheck::new(uses.backend().clone(), uses.clone()));
+    if let Some(domain) = domain {
+        builder.set_host(Below(domain.clone()));
+    }
+    builder
+}
+
+/// A route that answers 200 to every request with a valid signature, and does nothing else.
+pub struct VerifyOnly;
+
+#[async_trait::async_trait]
+impl S3Route for VerifyOnly {
+    fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
+        true
+    }
+
+    async fn call(&self, _: S3Request<Body>) -> S3Result<S3Response<Body>> {
+        Ok(S3Response::new(Body::empty()))
+    }
+}

@@ -1,0 +1,190 @@
+//! Buckets: list, create, find, delete.
+
+use super::encryption::answered;
+use super::operations::{Operations, header, owner, requester, wants};
+use super::ownership::named_ownership;
+use super::settings::parsed;
+use super::tagging::{TAGGING, bucket_tags, tags};
+use super::translate::timestamp;
+use crate::errors::{self, Refusal, s3};
+use crate::request::auth::bucket_name;
+use crate::request::headers::{asked_acl, refuse_unsupported};
+use crate::request::host::leaves_host;
+use crate::request::normalize::document::BucketTags;
+use hyper::HeaderMap;
+use s3s::dto::{
+    Bucket, BucketLocationConstraint, CreateBucketInput, CreateBucketOutput, DeleteBucketInput,
+    DeleteBucketOutput, GetBucketLocationInput, GetBucketLocationOutput, HeadBucketInput, HeadBucketOutput,
+    ListBucketsInput, ListBucketsOutput,
+};
+use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
+use tenfour_metadata_client::api::cluster::{BucketSettings, ObjectLock};
+use tenfour_metadata_client::api::{BucketState, ClusterRefusal};
+use tenfour_ops::attributes::BUCKET_TAGS_MAX;
+use tenfour_ops::facts::{self, Fact};
+use tenfour_ops::requester::Wants;
+use tenfour_ops::{OpError, acls, buckets};
+use tenfour_types::Versioning;
+
+/// The region that is not named in a LocationConstraint.
+const FIRST_REGION: &str = "us-east-1";
+
+/// What a request says of the bucket that it makes. Object lock needs versions, so it enables them.
+fn begins_with(request: &S3Request<CreateBucketInput>) -> Result<BucketSettings, Refusal> {
+    let mut settings = BucketSettings::default();
+    if request.input.object_lock_enabled_for_bucket == Some(true) {
+        settings.versioning = Versioning::Enabled;
+        settings.object_lock = Some(ObjectLock::default());
+    }
+    if let Some(BucketTags(document)) = request.extensions.get() {
+        let tags = bucket_tags(parsed(document)?)?;
+        settings.documents.extend(tags.map(|tags| (TAGGING.to_owned(), tags)));
+    }
+    Ok(settings)
+}
+
+fn arn(bucket: &str) -> HeaderMap {
+    answered(vec![("x-amz-bucket-arn", format!("arn:aws:s3:::{bucket}"))])
+}
+
+/// The condition keys in the body of a `CreateBucket` request.
+fn condition_keys(request: &S3Request<CreateBucketInput>) -> Result<Vec<Fact>, Refusal> {
+    let mut keys = match request.extensions.get() {
+        Some(BucketTags(document)) => {
+            facts::of_resource_tags(tags(parsed(document)?, BUCKET_TAGS_MAX)?.into_iter())
+        }
+        None => Vec::new(),
+    };
+    let configuration = request.input.create_bucket_configuration.as_ref();
+    let location = configuration.and_then(|configuration| configuration.location_constraint.as_ref());
+    keys.extend(location.map(|location| ("s3:LocationConstraint".to_owned(), location.as_str().to_owned())));
+    Ok(keys)
+}
+
+impl Operations {
+    pub(super) async fn on_list_buckets(
+        &self,
+        request: S3Request<ListBucketsInput>,
+    ) -> S3Result<S3Response<ListBucketsOutput>> {
+        let (user, all) = buckets::list(&*self.backend, &requester(&request)?).await.map_err(s3)?;
+        let input = request.input;
+        let prefix = input.prefix.clone().unwrap_or_default();
+        let after = input.continuation_token.unwrap_or_default();
+        let most = input.max_buckets.and_then(|most| usize::try_from(most).ok()).unwrap_or(usize::MAX).max(1);
+        let elsewhere = input.bucket_region.is_some_and(|region| *region != *self.region);
+        let mut shown: Vec<_> = all
+            .into_iter()
+            .filter(|bucket| {
+                !elsewhere
+                    && bucket.name.as_str().starts_with(&prefix)
+                    && bucket.name.as_str() > after.as_str()
+            })
+            .collect();
+        let more = shown.len() > most;
+        shown.truncate(most);
+        let continuation_token = if more { shown.last().map(|bucket| bucket.name.to_string()) } else { None };
+        let entry = |bucket: tenfour_metadata_client::api::Bucket| Bucket {
+            name: Some(bucket.name.to_string()),
+            creation_date: Some(timestamp(bucket.created_ms)),
+            bucket_region: Some(self.region.to_string()),
+        };
+        Ok(S3Response::new(ListBucketsOutput {
+            owner: Some(owner(&user.access_key, &user.display_name)),
+            buckets: Some(shown.into_iter().map(entry).collect()),
+            continuation_token,
+            prefix: input.prefix,
+        }))
+    }
+
+    pub(super) async fn on_create_bucket(
+        &self,
+        request: S3Request<CreateBucketInput>,
+    ) -> S3Result<S3Response<CreateBucketOutput>> {
+        refuse_unsupported(&request.headers).map_err(s3)?;
+        let configuration = request.input.create_bucket_configuration.as_ref();
+        if configuration.is_some_and(|given| given.location.is_some() || given.bucket.is_some()) {
+            return Err(s3(errors::not_implemented("A directory bucket (<Location> or <Bucket>)")));
+        }
+        let constraint = configuration.and_then(|configuration| configuration.location_constraint.as_ref());
+        if let Some(constraint) =
+            constraint.map(BucketLocationConstraint::as_str).filter(|text| !text.is_empty())
+        {
+            self.in_this_region(constraint)?;
+        }
+        let name = bucket_name(&request.input.bucket).map_err(s3)?;
+        leaves_host(&name, &request.headers, self.domain.as_deref()).map_err(s3)?;
+        let location = Some(format!("/{name}"));
+        let mut settings = begins_with(&request).map_err(s3)?;
+        let is_plain = settings.object_lock.is_none();
+        let who = requester(&request)?.knowing(condition_keys(&request).map_err(s3)?);
+        let asked = asked_acl(&request.headers).map_err(s3)?;
+        let ownership = named_ownership(header(&request, "x-amz-object-ownership")).map_err(s3)?;
+        let begun = acls::begin(&*self.backend, (&who, &name), ownership, &asked, &mut settings).await;
+        begun.map_err(s3)?;
+        if settings.documents.contains_key(TAGGING) {
+            let config = self.backend.refresh_config().await.map_err(s3)?;
+            who.may(&config, "s3:TagResource", &format!("arn:aws:s3:::{name}")).map_err(s3)?;
+        }
+        match buckets::create(&*self.backend, &who, name.clone(), settings).await {
+            Ok(_) => {}
+            // One that is to have object lock would not have it.
+            Err(OpError::Cluster(ClusterRefusal::BucketOwnedByYou))
+                if is_plain && &*self.region == FIRST_REGION =>
+            {
+                let wants = who.wants(name.clone(), None).asking(&["s3:CreateBucket"], None);
+                self.stays(&wants).await?;
+            }
+            Err(error) => return Err(s3(error)),
+        }
+        Ok(S3Response::with_headers(CreateBucketOutput { location }, arn(name.as_str())))
+    }
+
+    /// In the first region, and nowhere else, S3 lets one make a bucket again that one has. Not while it is being removed.
+    async fn stays(&self, wants: &Wants) -> S3Result<()> {
+        match buckets::find(&*self.backend, wants).await.map_err(s3)?.state {
+            BucketState::Open => Ok(()),
+            BucketState::Closing => Err(s3(OpError::BucketClosing)),
+        }
+    }
+
+    fn in_this_region(&self, constraint: &str) -> S3Result<()> {
+        if constraint == &*self.region {
+            return Ok(());
+        }
+        let text = format!(
+            "The {constraint} location constraint is incompatible for the region this request was sent to: it is {}.",
+            self.region
+        );
+        Err(s3(errors::refusal(S3ErrorCode::IllegalLocationConstraintException, text)))
+    }
+
+    pub(super) async fn on_head_bucket(
+        &self,
+        request: S3Request<HeadBucketInput>,
+    ) -> S3Result<S3Response<HeadBucketOutput>> {
+        let wants = wants(&request, &request.input.bucket)?;
+        buckets::find(&*self.backend, &wants).await.map_err(s3)?;
+        let output = HeadBucketOutput { access_point_alias: Some(false), ..Default::default() };
+        Ok(S3Response::with_headers(output, arn(&request.input.bucket)))
+    }
+
+    pub(super) async fn on_delete_bucket(
+        &self,
+        request: S3Request<DeleteBucketInput>,
+    ) -> S3Result<S3Response<DeleteBucketOutput>> {
+        let wants = wants(&request, &request.input.bucket)?;
+        buckets::remove(&*self.backend, &wants).await.map_err(s3)?;
+        Ok(S3Response::new(DeleteBucketOutput::default()))
+    }
+
+    pub(super) async fn on_get_bucket_location(
+        &self,
+        request: S3Request<GetBucketLocationInput>,
+    ) -> S3Result<S3Response<GetBucketLocationOutput>> {
+        let wants = wants(&request, &request.input.bucket)?;
+        buckets::find(&*self.backend, &wants).await.map_err(s3)?;
+        let named =
+            (&*self.region != FIRST_REGION).then(|| BucketLocationConstraint::from(self.region.to_string()));
+        Ok(S3Response::new(GetBucketLocationOutput { location_constraint: named }))
+    }
+}

@@ -1,0 +1,252 @@
+//! Bodies that do not come or go in HTTP: what a request with `x-amz-rdma-token`, or another vendor's header for it, is served with.
+//!
+//! Three operations have a data path by RDMA: GetObject, PutObject and UploadPart. Every other one ignores the header.
+//!
+//! Invariant: a PUT or a part that names memory and has no body is stored from that memory, or not at all.
+
+use super::operations::{Operations, open, requester, write_error};
+use crate::body::expected::Expected;
+use crate::body::payload::{Framing, RawBody};
+use crate::errors::{self, s3};
+use crate::request::normalize::as_sent;
+use crate::request::signature::RDMA_INFO;
+use crate::response::headers::{self, TRANSPORT, transport_over};
+use aws_lc_rs::digest::{SHA256, digest};
+use hyper::HeaderMap;
+use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
+use s3s::{S3ErrorCode, S3Request, S3Result};
+use std::sync::atomic::Ordering;
+use tenfour_api_rdma::token::{Checks, DeliverError, TokenMemory, TokenRefusal};
+use tenfour_ops::counters::TokenCounters;
+use tenfour_ops::encryption::Encrypting;
+use tenfour_ops::headers::USER;
+use tenfour_ops::requester::Wants;
+use tenfour_ops::transfer::{Destination, Sink, Stored};
+use tenfour_ops::transport::Transports;
+use tenfour_types::ChecksumKind;
+use tenfour_types::rdma_token::Token;
+use tenfour_types::rdma_token::headers::{BYTES_TRANSFERRED, REPLY, TOKEN};
+
+/// Says why a body went over HTTP though the client named memory for it.
+const REASON: HeaderName = HeaderName::from_static("x-tenfour-rdma-reason");
+
+/// The descriptor of Dell's benchmark tool.
+const META_TOKEN: &str = "x-amz-meta-rdma-token";
+
+/// What carries a body.
+pub(super) enum Carrier {
+    /// HTTP, as nothing else was asked for.
+    Http,
+    /// HTTP, though memory was named, and why.
+    Declined(String),
+    /// RDMA, to or from this memory.
+    Rdma(TokenMemory),
+}
+
+/// What a request asks for.
+pub(super) fn carrier(headers: &HeaderMap) -> S3Result<Carrier> {
+    if let Some(value) = headers.get(TOKEN) {
+        return carrier_of(value);
+    }
+    let Some((name, value)) = foreign_descriptor(headers) else { return Ok(Carrier::Http) };
+    Ok(match carrier_of(value) {
+        Ok(carrier) if name == RDMA_INFO || name == META_TOKEN => carrier,
+        _ => Carrier::Declined(format!(
+            "The header {name} is not a supported RDMA descriptor: send the body over HTTP."
+        )),
+    })
+}
+
+/// Another vendor's RDMA header. Its clients ignore `x-amz-rdma-reply`, and take any success for a finished transfer.
+fn foreign_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderValue)> {
+    let is_rdma = |name: &str| name == META_TOKEN || name.contains("-rdma-") && !name.starts_with(USER);
+    let known = headers.iter().find(|(name, _)| *name == RDMA_INFO);
+    known.or_else(|| headers.iter().find(|(name, _)| is_rdma(name.as_str())))
+}
+
+fn carrier_of(value: &HeaderValue) -> S3Result<Carrier> {
+    let invalid = |text: String| s3(TokenRefusal::Invalid(text));
+    let text = value.to_str().map_err(|_| invalid("The descriptor is no text.".to_owned()))?;
+    Ok(match text.parse().map_err(|error| invalid(format!("The RDMA token is not valid: {error}.")))? {
+        Token::Rc(token) => Carrier::Rdma(token.into()),
+        Token::Dc(descriptor) => match TokenMemory::dynamic(&descriptor) {
+            Some(memory) => Carrier::Rdma(memory),
+            None => Carrier::Declined("The descriptor names no memory: send the body over HTTP.".to_owned()),
+        },
+        Token::Fabric(_) => Carrier::Declined(
+            "The descriptor names an endpoint of libfabric; memory is reached here by queue pairs of an RDMA device only: send the body over HTTP.".to_owned(),
+        ),
+        Token::QueuePair(..) => Carrier::Declined(
+            "The descriptor names a queue pair that is not connected: connect by POST /.s3rdma-rc/connect, agree on a transfer by \
+             POST /.hipobj-rc/prepare, or send the body over HTTP."
+                .to_owned(),
+        ),
+    })
+}
+
+/// Says so in the answer.
+fn declined(headers: &mut HeaderMap, reason: &str) {
+    headers.insert(REPLY, HeaderValue::from_static("501"));
+    if let Ok(reason) = HeaderValue::from_str(reason) {
+        headers.insert(REASON, reason);
+    }
+}
+
+/// What an answer says of bytes that were moved.
+pub(crate) fn moved(
+    counters: &TokenCounters,
+    status: &'static str,
+    bytes: u64,
+    fabric: Transports,
+) -> HeaderMap {
+    counters.bytes.fetch_add(bytes, Ordering::Relaxed);
+    let mut headers = HeaderMap::new();
+    headers.insert(REPLY, HeaderValue::from_static(status));
+    headers.insert(BYTES_TRANSFERRED, bytes.into());
+    headers.insert(TRANSPORT, transport_over("http+verbs", fabric));
+    headers
+}
+
+/// Counts what is refused.
+pub(crate) fn count_refusal(counters: &TokenCounters, refusal: &errors::Refusal) {
+    let counter = match refusal.code() {
+        "RDMANotSupported" => &counters.declined,
+        "RDMATransferFailed" => &counters.failed,
+        _ => return,
+    };
+    counter.fetch_add(1, Ordering::Relaxed);
+}
+
+impl Operations {
+    /// Stores the body of a request, wherever it is. `kept` are the kinds of checksums that are wanted when the client chose none. With it
+    /// come the headers of the answer that say what carried it.
+    pub(super) async fn store<T>(
+        &self,
+        request: &S3Request<T>,
+        wants: &Wants,
+        to: (Destination, &Encrypting),
+        kept: &[ChecksumKind],
+    ) -> S3Result<(Stored, HeaderMap)> {
+        let carrier = carrier(as_sent(request))?;
+        let is_empty = request.extensions.get::<RawBody>().is_none_or(|body| body.payload().size == 0);
+        let reason = match carrier {
+            Carrier::Rdma(memory) if is_empty => {
+                return self.store_by_rdma(request, wants, to, (memory, kept)).await;
+            }
+            Carrier::Declined(reason) if is_empty => {
+                return Err(s3(self.counted(TokenRefusal::NotSupported(reason))));
+            }
+            // Clients of cuObject may bring both.
+            Carrier::Rdma(memory) if !memory.is_connected() => {
+                Some("The request has a body, which was stored.".to_owned())
+            }
+            Carrier::Rdma(_) => {
+                let text = "The request has a body and names memory: send one of them.";
+                return Err(s3(errors::refusal(S3ErrorCode::InvalidRequest, text)));
+            }
+            Carrier::Declined(reason) => Some(reason),
+            Carrier::Http => None,
+        };
+        let (mut source, has_signed_chunks) = open(request, kept)?;
+        let (to, encrypting) = to;
+        let stored = encrypting.store(&*self.backend, wants, to, &mut source).await;
+        let stored = stored.map_err(|error| write_error(error, has_signed_chunks))?;
+        let mut headers = headers::transport(stored.transports);
+        if let Some(reason) = reason {
+            self.tokens.counters().declined.fetch_add(1, Ordering::Relaxed);
+            declined(&mut headers, &reason);
+        }
+        Ok((stored, headers))
+    }
+
+    async fn store_by_rdma<T>(
+        &self,
+        request: &S3Request<T>,
+        wants: &Wants,
+        (mut to, encrypting): (Destination, &Encrypting),
+        (memory, kept): (TokenMemory, &[ChecksumKind]),
+    ) -> S3Result<(Stored, HeaderMap)> {
+        has_no_body(request)?;
+        if let Destination::Object { headers, .. } = &mut to {
+            // The descriptor grants access to the client's memory, so readers of the object must not get it.
+            headers.0.retain(|(name, _)| name != META_TOKEN);
+        }
+        let expected = Expected::of(&request.headers).map_err(s3)?;
+        if expected.awaits_trailer() {
+            let text = "No trailer follows a body that goes by RDMA: send its checksum in an x-amz-checksum-* header.";
+            return Err(s3(errors::refusal(S3ErrorCode::InvalidRequest, text)));
+        }
+        let Expected { md5, checksum, transient, named, .. } = expected;
+        let kinds = kept.iter().copied().chain(named).collect();
+        let checks = Checks { md5, checksum, transient, kept: kinds };
+        let owner = requester(request)?.access_key;
+        let source = self.tokens.pull(&owner, &memory, checks).await;
+        let mut source = source.map_err(|refusal| s3(self.counted(refusal)))?;
+        let stored = encrypting.store(&*self.backend, wants, to, &mut source).await;
+        if stored.is_err() {
+            source.settle().await;
+        }
+        let stored = stored.map_err(|error| s3(self.counted(source.refusal(error))))?;
+        let counters = self.tokens.counters();
+        counters.puts.fetch_add(1, Ordering::Relaxed);
+        let headers = moved(counters, "200", memory.bytes, stored.transports);
+        Ok((stored, headers))
+    }
+
+    /// Writes an object, or a range of it, into the client's memory; the answer's headers become those of an answer without a body. Where that is not
+    /// supported, the result says why, and the object is still to be sent.
+    pub(super) async fn deliver<T>(
+        &self,
+        request: &S3Request<T>,
+        memory: &TokenMemory,
+        sink: &mut dyn Sink,
+        (headers, is_partial, bytes, fabric): (&mut HeaderMap, bool, u64, Transports),
+    ) -> S3Result<Option<String>> {
+        let owner = requester(request)?.access_key;
+        match self.tokens.deliver(&owner, memory, sink, bytes).await {
+            Ok(()) => {}
+            Err(DeliverError::Token(TokenRefusal::NotSupported(reason))) => return Ok(Some(reason)),
+            Err(error) => return Err(s3(self.counted(error))),
+        }
+        let counters = self.tokens.counters();
+        counters.gets.fetch_add(1, Ordering::Relaxed);
+        headers.extend(moved(counters, if is_partial { "206" } else { "200" }, bytes, fabric));
+        headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
+        Ok(None)
+    }
+
+    /// Prepares a GET that named memory to be served over HTTP instead, or fails if its client would not notice that.
+    pub(super) fn declined<T>(
+        &self,
+        request: &S3Request<T>,
+        headers: &mut HeaderMap,
+        reason: String,
+    ) -> S3Result<()> {
+        if !request.headers.contains_key(TOKEN) {
+            return Err(s3(self.counted(TokenRefusal::NotSupported(reason))));
+        }
+        self.tokens.counters().declined.fetch_add(1, Ordering::Relaxed);
+        declined(headers, &reason);
+        Ok(())
+    }
+
+    fn counted(&self, refusal: impl Into<errors::Refusal>) -> errors::Refusal {
+        let refusal = refusal.into();
+        count_refusal(self.tokens.counters(), &refusal);
+        refusal
+    }
+}
+
+/// The signature must not speak of other bytes than those that are stored, or of none but in truth.
+fn has_no_body<T>(request: &S3Request<T>) -> S3Result<()> {
+    let Some(body) = request.extensions.get::<RawBody>() else {
+        return Err(s3(errors::refusal(S3ErrorCode::InvalidURI, "Couldn't parse the specified URI.")));
+    };
+    let payload = body.payload();
+    let speaks_of_nothing = payload.sha256.is_none_or(|sha256| sha256 == digest(&SHA256, b"").as_ref());
+    if payload.framing != Framing::Plain || !speaks_of_nothing {
+        let text = "A request with x-amz-rdma-token has no body: send Content-Length: 0 and x-amz-content-sha256: UNSIGNED-PAYLOAD.";
+        return Err(s3(errors::refusal(S3ErrorCode::InvalidRequest, text)));
+    }
+    Ok(())
+}

@@ -1,0 +1,251 @@
+//! A cluster grows from 3 nodes to 15, gives one up and has one replaced, while clients write and read: every object stays what it was, and
+//! little more moves than has to. A metadata replica moves as well.
+
+use crate::common::{Process, TestFolder, Up, block_on, free_ports, program, signal, soon};
+use std::fs::File;
+use std::net::SocketAddr;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+use tenfour_client::{Pattern, S3};
+use tenfour_daemon::config::{self, MetaFile, Plan};
+
+const OBJECTS: u64 = 200;
+/// What moves, to what has to.
+const MOVED_MAX: f64 = 1.3;
+const PATIENCE: Duration = Duration::from_secs(120);
+
+fn objects() -> impl Iterator<Item = (String, Pattern)> {
+    (0..OBJECTS).map(|number| {
+        let bytes = [0, 700, 20_000, 300_000, 1 << 20][(number % 5) as usize] + number;
+        (format!("object-{number}"), Pattern::new(number, bytes))
+    })
+}
+
+fn tenfour(up: &Up, arguments: &[&str]) -> Result<String, String> {
+    let output =
+        Command::new(program()).args(arguments).arg("--data").arg(&up.folder).output().expect("tenfour");
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+}
+
+fn admin(up: &Up, arguments: &[&str]) -> String {
+    tenfour(up, &[&["admin", "node"], arguments].concat())
+        .unwrap_or_else(|error| panic!("{arguments:?}: {error}"))
+}
+
+fn status(up: &Up) -> serde_json::Value {
+    serde_json::from_str(&tenfour(up, &["status", "--json"]).expect("the status")).expect("JSON")
+}
+
+/// The status once everything is where it belongs.
+fn settled(up: &Up) -> serde_json::Value {
+    let began = Instant::now();
+    loop {
+        let status = status(up);
+        let left = &status["rebalancing"];
+        let is_settled = left["slots_moving"] == 0 && left["slots_waiting"] == 0;
+        if is_settled && status["stripes_below_full_width"] == 0 {
+            // What a node tells was looked up before it is heard: only its second word from now on is sure to count everything.
+            heard(up);
+            return heard(up);
+        }
+        assert!(began.elapsed() < PATIENCE, "not settled: {status:#}");
+        std::thread::sleep(Duration::from_millis(200));
+    }
+}
+
+/// The status once every node has told anew how far it is.
+fn heard(up: &Up) -> serde_json::Value {
+    let began = Instant::now();
+    loop {
+        let before = began.elapsed().as_millis() as u64;
+        let status = status(up);
+        let nodes = status["nodes"].as_array().expect("nodes");
+        if nodes.iter().all(|node| node["silent_ms"].as_u64().is_some_and(|silent| silent < before)) {
+            return status;
+        }
+        assert!(began.elapsed() < PATIENCE, "a node is silent: {status:#}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+/// Bytes that nodes have stored to bring shards home.
+fn moved(status: &serde_json::Value) -> f64 {
+    status["repair"]["bytes_rebuilt"].as_f64().expect("a number")
+}
+
+/// Writes, overwrites and reads a few keys until it is told to stop; how many requests were answered.
+async fn load(client: &S3, stop: &AtomicBool, done: &AtomicU64) {
+    let mut round = 0;
+    while !stop.load(Ordering::Relaxed) {
+        let key = format!("load-{}", round % 8);
+        let pattern = Pattern::new(10_000 + round, 1000 + round);
+        client.put(&key, pattern).await.expect("a PUT under way");
+        client.get_compare(&key, &pattern).await.expect("a GET under way");
+        (round, _) = (round + 1, done.fetch_add(1, Ordering::Relaxed));
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+async fn compare(client: &S3) {
+    for (key, pattern) in objects() {
+        client.get_compare(&key, &pattern).await.expect(&key);
+    }
+}
+
+#[test]
+fn three_nodes_become_fifteen_one_is_drained_and_one_replaced_under_load() {
+    let place = TestFolder::new();
+    // A backup keeps what is replaced after it, which would be moved too.
+    let up = Up::start(&place, 1, &["--nodes", "3", "--metadata-backup-every", "0"]);
+    let client = up.client(0, "growth");
+    block_on(async {
+        client.create_bucket().await.expect("bucket");
+        for (key, pattern) in objects() {
+            client.put(&key, pattern).await.expect(&key);
+        }
+    });
+    let stored: f64 = objects().map(|(_, pattern)| shards_bytes(pattern.len())).sum();
+    let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
+    std::thread::scope(|scope| {
+        scope.spawn(|| block_on(load(&client, &stop, &done)));
+        let stops = Stop(&stop);
+
+        let began = Instant::now();
+        let text = admin(&up, &["add", "--count", "12"]);
+        assert!(text.contains("4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15 let in"), "{text}");
+        let grown = settled(&up);
+        assert_eq!(grown["nodes_that_may_be_lost"], 4, "fourteen shards on fourteen nodes: {grown:#}");
+        let ratio = moved(&grown) / (stored * 12.0 / 15.0);
+        eprintln!("3 to 15 nodes in {:.1?}: moved {ratio:.2} of the minimum", began.elapsed());
+        assert!(ratio <= MOVED_MAX, "{ratio}");
+
+        for wait in [None, Some("--wait")] {
+            let remove = ["admin", "node", "remove", "2"].into_iter().chain(wait).collect::<Vec<_>>();
+            let refused = tenfour(&up, &remove).expect_err("it holds shards, and nobody empties it");
+            assert!(refused.contains("tenfour admin node drain 2"), "{refused}");
+        }
+        let began = Instant::now();
+        admin(&up, &["drain", "2", "--wait"]);
+        let drained = settled(&up);
+        let ratio = (moved(&drained) - moved(&grown)) / (stored / 15.0);
+        eprintln!("one drained in {:.1?}: moved {ratio:.2} of the minimum", began.elapsed());
+        assert!(ratio <= MOVED_MAX, "{ratio}");
+        assert_eq!(drained["nodes_that_may_be_lost"], 4);
+        admin(&up, &["remove", "2"]);
+        let refused = tenfour(&up, &["admin", "node", "drain", "3"]).expect_err("thirteen nodes");
+        assert!(refused.contains("survive the loss of"), "{refused}");
+
+        // Without what the removed node had stored.
+        let before = moved(&status(&up));
+        let began = Instant::now();
+        admin(&up, &["replace", "3", "--wait"]);
+        let replaced = settled(&up);
+        let ratio = (moved(&replaced) - before) / (stored / 14.0);
+        eprintln!("one replaced in {:.1?}: moved {ratio:.2} of the minimum", began.elapsed());
+        assert!(ratio <= MOVED_MAX, "{ratio}");
+        admin(&up, &["remove", "3"]);
+        let nodes = status(&up)["nodes"].as_array().expect("nodes").len();
+        assert_eq!(nodes, 14);
+        drop(stops);
+    });
+    eprintln!("{} PUTs and GETs meanwhile, none failed", done.load(Ordering::Relaxed));
+    assert!(done.load(Ordering::Relaxed) > 20);
+    block_on(compare(&client));
+    let verified = tenfour(&up, &["admin", "verify"]).expect("every shard is whole");
+    eprint!("{verified}");
+}
+
+#[test]
+fn a_node_that_was_removed_by_somebody_without_the_folder_is_not_started_again() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &["--nodes", "3"]);
+    admin(&up, &["add", "--hold"]);
+    let mut remove = Command::new(program());
+    remove.args(["admin", "node", "remove", "4", "--config"]).arg(up.folder.join("gateway-1/config.toml"));
+    assert!(remove.status().expect("it runs").success());
+    // Service managers leave it at that.
+    let mut node = Command::new(program());
+    let node = node.args(["node", "--config"]).arg(up.folder.join("node-04/config.toml")).output();
+    let node = node.expect("it runs");
+    let why = String::from_utf8_lossy(&node.stderr);
+    assert!(node.status.code() == Some(77) && why.contains("was removed from the cluster"), "{why}");
+    up.stop();
+    let up = Up::start(&place, 1, &[]);
+    let plan: Plan = config::read(&up.folder.join("cluster.toml")).expect("its plan");
+    assert_eq!(plan.node_numbers(), [1, 2, 3]);
+    assert_eq!(up.pids("node").len(), 3);
+}
+
+#[test]
+fn a_metadata_replica_moves_to_another_machine() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &["--nodes", "1"]);
+    let client = up.client(0, "moved");
+    let (key, pattern) = objects().nth(2).expect("an object");
+    block_on(async {
+        client.create_bucket().await.expect("bucket");
+        client.put(&key, pattern).await.expect("stored");
+    });
+    let replica = |arguments: &[&str]| tenfour(&up, &[&["admin", "replica"], arguments].concat());
+
+    let listen = SocketAddr::from(([127, 0, 0, 1], free_ports(1)));
+    let address = format!("localhost:{}", listen.port());
+    let refused = replica(&["replace", "1", &address]).expect_err("nobody is there");
+    assert!(refused.contains("start it there first"), "{refused}");
+
+    let mut file: MetaFile = config::read(&up.folder.join("meta-2/config.toml")).expect("a replica's file");
+    (file.id, file.listen, file.folder) = (9, listen.into(), place.path().join("meta-9"));
+    file.peers.insert("9".to_owned(), listen.into());
+    let config_file = place.path().join("meta-9.toml");
+    config::write_private(&config_file, &file).expect("the new replica's file");
+    let mut new = Command::new(program());
+    // Its log is on a disk that is full.
+    let [stdout, stderr] = [(); 2].map(|()| File::create("/dev/full").expect("it is always there"));
+    new.arg("meta").arg("--config").arg(&config_file).stdout(stdout).stderr(stderr);
+    let _new = Process(new.spawn().expect("it starts"));
+    let began = Instant::now();
+    let moved = loop {
+        match replica(&["replace", "1", &address]) {
+            Ok(text) => break text,
+            Err(error) => assert!(began.elapsed() < PATIENCE, "{error}"),
+        }
+    };
+    assert!(moved.contains("votes in the place of 1"), "{moved}");
+
+    // The old one is out: the cluster goes on without it, and without one more.
+    signal(&up.pids_of("meta-1"), "-STOP");
+    let began = Instant::now();
+    loop {
+        let refused = replica(&["remove", "2"]).expect_err("two survive no loss");
+        if refused.contains("--force") {
+            break;
+        }
+        assert!(began.elapsed() < PATIENCE, "{refused}");
+    }
+    let refused = replica(&["replace", "2", &address]).expect_err("it votes already");
+    assert!(refused.contains("give the address of a new one"), "{refused}");
+    signal(&up.pids_of("meta-2"), "-STOP");
+    block_on(async {
+        soon(async || client.get_compare(&key, &pattern).await).await;
+        soon(async || client.put("after", pattern).await).await;
+    });
+    signal(&[up.pids_of("meta-1"), up.pids_of("meta-2")].concat(), "-CONT");
+}
+
+/// Ends the load however the test ends.
+struct Stop<'a>(&'a AtomicBool);
+
+impl Drop for Stop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// The shards' bytes of an object of so many.
+fn shards_bytes(object: u64) -> f64 {
+    let stripe = |bytes: u64| tenfour_types::shard_bytes(bytes as usize) * 14;
+    let full: u64 = 10 << 20;
+    (0..object.div_ceil(full)).map(|at| stripe((object - at * full).min(full)) as f64).sum()
+}

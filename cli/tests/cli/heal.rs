@@ -1,0 +1,388 @@
+//! A node's folder is lost, or its disk changes what it holds: the shards are rebuilt without anybody's doing, and they are real.
+
+mod health;
+
+use crate::common::{Process, TestFolder, Up, block_on, free_ports, program, signal, soon, wipe};
+use std::fs::Permissions;
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+use tenfour_client::Pattern;
+use tenfour_daemon::config::{self, NodeFile, TargetSection};
+use tenfour_daemon::connect::{cluster_section_of, connect};
+use tenfour_daemon::process::READY_LINE;
+use tenfour_metadata_client::api::ClusterCommand;
+use tenfour_placement::NodeState;
+use tenfour_report::units::ByteSize;
+use tenfour_types::level::VERIFY_AT_READER;
+use tenfour_types::{Level, NodeId};
+
+/// One wiped node of 14 is back to full width within this.
+const HEALED_WITHIN: Duration = Duration::from_secs(90);
+const OBJECTS: u64 = 24;
+
+/// From an empty object to one of several stripes.
+fn objects() -> Vec<(String, Pattern)> {
+    (0..OBJECTS)
+        .map(|number| {
+            let bytes = [0, 1, 5_000, 70_000, 600_000, 3 << 20, 11 << 20][(number % 7) as usize] + number;
+            (format!("object-{number}"), Pattern::new(number, bytes))
+        })
+        .collect()
+}
+
+fn status(up: &Up) -> serde_json::Value {
+    let output = Command::new(program())
+        .args(["status", "--json", "--data"])
+        .arg(&up.folder)
+        .output()
+        .expect("the status");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    serde_json::from_slice(&output.stdout).expect("JSON")
+}
+
+fn is_full(status: &serde_json::Value) -> bool {
+    status["groups"] == status["groups_at_full_width"] && status["stripes_below_full_width"] == 0
+}
+
+fn wait_until(up: &Up, what: &str, holds: impl Fn(&serde_json::Value) -> bool) -> serde_json::Value {
+    let began = Instant::now();
+    loop {
+        let status = status(up);
+        if holds(&status) {
+            return status;
+        }
+        assert!(began.elapsed() < HEALED_WITHIN, "{what}: not after {HEALED_WITHIN:?}: {status:#}");
+        std::thread::sleep(Duration::from_millis(300));
+    }
+}
+
+#[test]
+fn a_wiped_node_is_made_whole_unasked_and_four_others_may_die_then() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &[]);
+    let client = up.client(0, "healed");
+    block_on(async {
+        client.create_bucket().await.expect("bucket");
+        for (key, pattern) in objects() {
+            client.put(&key, pattern).await.expect(&key);
+        }
+    });
+    let before = wait_until(&up, "at first", is_full);
+    wipe(&up.folder.join("node-05"));
+    wait_until(&up, "the loss is noticed", |status| {
+        status["stripes_below_full_width"].as_u64() > Some(0) && status["worst_stripe_survives"] == 3
+            || status["repair"]["shards_rebuilt"].as_u64() > Some(0)
+    });
+    // What was rebuilt is told with the next heartbeat.
+    let after = wait_until(&up, "healed", |status| {
+        is_full(status) && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
+    });
+    assert!(after["epoch"].as_u64() > before["epoch"].as_u64());
+    let verify = Command::new(program()).args(["admin", "verify", "--data"]).arg(&up.folder).output();
+    let verify = verify.expect("verify");
+    assert!(verify.status.success(), "{}", String::from_utf8_lossy(&verify.stderr));
+
+    // Without what was rebuilt, ten shards of a stripe would not be left.
+    let stopped: Vec<u32> = up.node_pids(&[1, 2, 3, 4]);
+    assert_eq!(stopped.len(), 4);
+    signal(&stopped, "-STOP");
+    block_on(async {
+        for (key, pattern) in objects() {
+            client.get_compare(&key, &pattern).await.expect(&key);
+        }
+    });
+    signal(&stopped, "-CONT");
+}
+
+#[test]
+fn a_cluster_starts_with_a_damaged_target_and_without_a_node_that_cannot() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &[]);
+    let (body, node) = (Pattern::new(5, 3 << 20), up.folder.join("node-05"));
+    block_on(async {
+        let client = up.client(0, "damaged");
+        client.create_bucket().await.expect("bucket");
+        client.put("before", body).await.expect("put");
+    });
+    up.stop();
+    std::fs::write(node.join("target/superblock"), [0; 8192]).expect("damaged");
+    let launcher = place.path().join("launcher");
+    let script = "#!/bin/sh\nname=$1; shift\n[ $name = node-06 ] && exit 7\nexec \"$@\"\n";
+    std::fs::write(&launcher, script).expect("a script");
+    std::fs::set_permissions(&launcher, Permissions::from_mode(0o700)).expect("it is ours");
+    let launcher = launcher.to_str().expect("a plain name");
+    let up = Up::try_start(&place, 1, &[], &[("TENFOUR_LAUNCHER", launcher)]).expect("it starts");
+    let told = std::fs::read_to_string(place.path().join("up.log")).expect("its log");
+    assert!(told.contains("without a node: node-06"), "{told}");
+    wait_until(&up, "node-05 serves, and what was left is kept", |status| {
+        status["nodes"][4]["state"] == "up" && node.join("target.lost/superblock").exists()
+    });
+    block_on(async {
+        up.client(0, "damaged").get_compare("before", &body).await.expect("get");
+        up.client(0, "damaged").put("after", body).await.expect("put");
+    });
+    wait_until(&up, "rebuilt", |status| status["repair"]["shards_rebuilt"].as_u64() > Some(0));
+}
+
+#[test]
+fn a_node_that_is_taken_out_serves_nobody_is_not_started_again_and_returns_when_it_is_let_in() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &[]);
+    let client = up.client(0, "outside");
+    let (body, pid) = (Pattern::new(1, 3 << 20), up.node_pids(&[7]));
+    let says = |what| {
+        let began = Instant::now();
+        while !up.log("node-07").contains(what) {
+            assert!(began.elapsed() < HEALED_WITHIN, "{what}: {}", up.log("node-07"));
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    };
+    block_on(async {
+        client.create_bucket().await.expect("bucket");
+        client.put("before", body).await.expect("put");
+        let metadata = connect(&cluster_section_of(&up.folder).expect("its plan")).await.expect("metadata");
+        let command = ClusterCommand::SetNodeState { node: NodeId(7), state: NodeState::Out };
+        metadata.cluster(command).await.expect("metadata").expect("taken out");
+        says("was taken out of the cluster");
+        client.put("meanwhile", body).await.expect("put");
+        client.get_compare("before", &body).await.expect("get");
+    });
+    let mut let_in = Command::new(program());
+    let_in.args(["admin", "node", "return", "7", "--data"]).arg(&up.folder);
+    assert!(let_in.status().expect("the command").success());
+    says("was let in again");
+    wait_until(&up, "whole again", |status| is_full(status) && status["nodes"][6]["state"] == "up");
+    assert_eq!(up.node_pids(&[7]), pid, "the same process all the time");
+    block_on(async {
+        client.get_compare("meanwhile", &body).await.expect("get");
+    });
+}
+
+#[test]
+fn a_node_waits_for_its_only_disk_makes_none_that_is_not_mounted_and_misses_one_that_got_another_id() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &["--nodes", "1"]);
+    let [config_file, log, mounted, elsewhere, unmounted] =
+        ["node.toml", "node.log", "disk-21", "elsewhere", "disk-22"].map(|name| place.path().join(name));
+    let mut file: NodeFile = config::read(&up.folder.join("node-01/config.toml")).expect("a node's file");
+    (file.id, file.listen) = (2, vec![format!("127.0.0.1:{}", free_ports(1))]);
+    file.targets = vec![target(21, &mounted, 128 << 20), target(22, &unmounted, 1 << 60)];
+    let start = |file: &NodeFile, says: &str| {
+        config::write_private(&config_file, file).expect("its file");
+        let told = std::fs::File::create(&log).expect("its log");
+        let mut node = Command::new(program());
+        node.arg("node")
+            .arg("--config")
+            .arg(&config_file)
+            .stdout(told.try_clone().expect("a file"))
+            .stderr(told);
+        let node = Process(node.spawn().expect("it starts"));
+        (node, wait_for(&log, says))
+    };
+    let end = |mut node: Process| {
+        signal(&[node.0.id()], "-TERM");
+        assert!(node.0.wait().expect("it ends").success());
+    };
+    let (node, told) = start(&file, READY_LINE);
+    assert!(told.contains("is its disk mounted?") && !unmounted.exists(), "{told}");
+    end(node);
+
+    std::fs::rename(&mounted, &elsewhere).expect("not mounted");
+    end(start(&file, "none of the node's disks is there").0);
+    let (node, _) = start(&file, "none of the node's disks is there");
+    std::fs::rename(&elsewhere, &mounted).expect("mounted");
+    wait_for(&log, READY_LINE);
+    end(node);
+
+    let moved = vec![file.listen[0].replace("127.0.0.1", "127.0.0.2")];
+    let before = std::mem::replace(&mut file.listen, moved.clone());
+    end(start(&file, READY_LINE).0);
+
+    let new = place.path().join("disk-31");
+    (file.targets, file.listen) = (vec![target(31, &new, 128 << 20)], before);
+    let (mut copied, _) = start(&file, "id = 2 is in use");
+    assert!(!copied.0.wait().expect("it ends").success() && !new.exists());
+    file.listen = moved;
+    let (node, _) = start(&file, READY_LINE);
+    let told = wait_for(&log, "does not name this target");
+    assert!(told.contains("target_id=t21"), "{told}");
+    end(node);
+}
+
+fn target(id: u32, folder: &Path, capacity: u64) -> TargetSection {
+    let (folder, capacity) = (folder.join("tenfour"), ByteSize(capacity));
+    TargetSection { id, folder, capacity, replace_lost: false }
+}
+
+#[test]
+fn a_node_is_up_with_the_disks_that_are_open_and_one_that_takes_long_is_late() {
+    if Command::new("strace").arg("-V").output().is_err() {
+        assert!(std::env::var_os("CI").is_none(), "strace is missing: run ./check, which installs it");
+        eprintln!("SKIPPED: strace is missing");
+        return;
+    }
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &["--nodes", "1"]);
+    let [config_file, log, open, slow] =
+        ["node.toml", "node.log", "disk-21", "disk-22"].map(|name| place.path().join(name));
+    let mut file: NodeFile = config::read(&up.folder.join("node-01/config.toml")).expect("a node's file");
+    (file.id, file.listen) = (2, vec![format!("127.0.0.1:{}", free_ports(1))]);
+    file.targets = vec![target(21, &open, 128 << 20), target(22, &slow, 128 << 20)];
+    config::write_private(&config_file, &file).expect("its file");
+    let start = |mut command: Command| {
+        let told = std::fs::File::create(&log).expect("its log");
+        command.arg("node").arg("--config").arg(&config_file);
+        command.stdout(told.try_clone().expect("a file")).stderr(told);
+        let node = Process(command.spawn().expect("it starts"));
+        wait_for(&log, READY_LINE);
+        node
+    };
+    let mut node = start(Command::new(program()));
+    let add = Command::new(program()).args(["admin", "node", "add", "2", "--data"]).arg(&up.folder).output();
+    let add = add.expect("the command");
+    assert!(add.status.success(), "{}", String::from_utf8_lossy(&add.stderr));
+    signal(&[node.0.id()], "-TERM");
+    assert!(node.0.wait().expect("it ends").success());
+
+    // Whoever opens the segment of the second disk is held for half an hour.
+    let mut held = Command::new("strace");
+    held.args(["-f", "-q", "-o", "/dev/null", "-P"]).arg(slow.join("tenfour/segment-00000000"));
+    held.args(["-e", "trace=open,openat", "-e", "inject=open,openat:delay_enter=1800000000", program()]);
+    let strace = start(held);
+    let status = wait_until(&up, "one disk is late", |status| {
+        status["nodes"][1]["state"] == "up"
+            && status["disks_out"].as_array().is_some_and(|out| !out.is_empty())
+    });
+    let told = status["disks_out"][0].as_str().expect("a text");
+    assert!(told.starts_with("t22 of n2 in ") && told.contains("disk-22/tenfour (late: "), "{told}");
+    let children = format!("/proc/{0}/task/{0}/children", strace.0.id());
+    let children = std::fs::read_to_string(children).expect("the node");
+    let traced: Vec<u32> = children.split_whitespace().map(|pid| pid.parse().expect("a number")).collect();
+    signal(&traced, "-KILL");
+}
+
+/// What a process has logged, once that says `what`.
+fn wait_for(log: &Path, what: &str) -> String {
+    let began = Instant::now();
+    loop {
+        let told = std::fs::read_to_string(log).expect("a log");
+        if told.contains(what) {
+            return told;
+        }
+        assert!(began.elapsed() < HEALED_WITHIN, "{what}: {told}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+#[test]
+fn a_metadata_replica_that_is_wiped_votes_again_unasked_and_another_may_go_then() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &[]);
+    let client = up.client(0, "metadata");
+    let body = Pattern::new(3, 70_000);
+    block_on(async {
+        client.create_bucket().await.expect("bucket");
+        client.put("before", body).await.expect("put");
+    });
+    wipe(&up.folder.join("meta-2"));
+    let began = Instant::now();
+    while !up.log("meta-2").contains("this replica has its place in every group id=4") {
+        assert!(began.elapsed() < HEALED_WITHIN, "{}", up.log("meta-2"));
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    println!("three replicas vote again after {:?}", began.elapsed());
+    let all_vote = |status: &serde_json::Value| {
+        let groups = status["metadata_groups"].as_array().expect("groups");
+        groups.iter().all(|group| group["voters"] == "3 of 3")
+    };
+    wait_until(&up, "three voters", all_vote);
+    // One that never lost anything hangs: without the new one there is no majority.
+    let hung = up.pids_of("meta-3");
+    signal(&hung, "-STOP");
+    block_on(async {
+        soon(async || client.get_compare("before", &body).await).await;
+        soon(async || client.put("after", body).await).await;
+        client.get_compare("after", &body).await.expect("get");
+    });
+    signal(&hung, "-CONT");
+}
+
+/// Flips a bit in every third block of a target's records, as a bad disk would, and says how many.
+fn rot(folder: &Path) -> usize {
+    let mut flipped = 0;
+    for entry in std::fs::read_dir(folder).expect("the target").flatten() {
+        if !entry.file_name().to_string_lossy().starts_with("segment-") {
+            continue;
+        }
+        let segment = std::fs::read(entry.path()).expect("a segment");
+        let file = std::fs::File::options().write(true).open(entry.path()).expect("a segment");
+        let blocks = segment.chunks(4096).enumerate().skip(2).step_by(3);
+        for (number, block) in blocks.filter(|(_, block)| block.iter().any(|byte| *byte != 0)) {
+            let (at, bit) = (number % 4096, number % 8);
+            file.write_all_at(&[block[at] ^ (1 << bit)], (number * 4096 + at) as u64).expect("changed");
+            flipped += 1;
+        }
+    }
+    flipped
+}
+
+/// Nodes verify what a gateway fetches, or leave that to it, by the level of their cluster.
+#[test]
+fn bits_that_rotted_are_mended_when_a_client_reads_them_at_an_older_level_and_at_the_newest() {
+    for level in [VERIFY_AT_READER.0 - 1, Level::NEWEST.0] {
+        let place = TestFolder::new();
+        let up = Up::start(&place, 1, &["--level", &level.to_string()]);
+        let (client, body) = (up.client(0, "rotten"), Pattern::new(1, 35 << 20));
+        block_on(async {
+            client.create_bucket().await.expect("bucket");
+            client.put("object", body).await.expect("put");
+        });
+        for node in 2..=5 {
+            assert!(rot(&up.folder.join(format!("node-{node:02}/target"))) > 20);
+        }
+        block_on(async { client.get_compare("object", &body).await.expect("get") });
+        wait_until(&up, "mended", |status| {
+            let is_noticed = (2..=5).any(|node| up.log(&format!("node-{node:02}")).contains("a bad copy"));
+            is_noticed && status["level"] == level && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
+        });
+    }
+}
+
+#[test]
+fn bits_that_rotted_on_four_nodes_are_found_by_a_scrub_and_mended() {
+    let place = TestFolder::new();
+    let up = Up::start(&place, 1, &[]);
+    let client = up.client(0, "scrubbed");
+    block_on(async {
+        client.create_bucket().await.expect("bucket");
+        for (key, pattern) in objects() {
+            client.put(&key, pattern).await.expect(&key);
+        }
+    });
+    let rebuilt = |status: &serde_json::Value| status["repair"]["shards_rebuilt"].as_u64().expect("a number");
+    let before = rebuilt(&wait_until(&up, "at first", is_full));
+    let flipped: Vec<usize> =
+        (2..=5).map(|node| rot(&up.folder.join(format!("node-{node:02}/target")))).collect();
+    assert!(flipped.iter().all(|count| *count > 20), "{flipped:?}");
+    let admin = |command: &str| {
+        let output = Command::new(program()).args(["admin", command, "--data"]).arg(&up.folder).output();
+        let output = output.expect(command);
+        let told = String::from_utf8_lossy(&output.stdout).into_owned();
+        assert!(output.status.success(), "{command}: {told}{}", String::from_utf8_lossy(&output.stderr));
+        told
+    };
+    println!("{}", admin("scrub"));
+    let status = status(&up);
+    let scrub = &status["scrub"];
+    assert!(is_full(&status) && scrub["shards_damaged"].as_u64() > Some(20), "{status:#}");
+    assert_eq!((&scrub["shards_left"], &scrub["shards_missing"]), (&0.into(), &0.into()), "{status:#}");
+    assert!(scrub["ended_seconds_ago"].is_u64(), "{status:#}");
+    let verified = admin("verify");
+    let stripes: u64 =
+        verified.split_whitespace().next().and_then(|word| word.parse().ok()).expect("a number");
+    // More than the scrubs found may be mended: repair of one node reads on others, and finds what is damaged there.
+    let mended = rebuilt(&status) - before;
+    assert!((21..=4 * stripes).contains(&mended), "nothing good is rebuilt: {mended}, {verified}");
+}

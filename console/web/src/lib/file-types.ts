@@ -1,0 +1,27 @@
+// File type detection for previews.
+
+type PreviewKind = "image" | "video" | "audio" | "text";
+
+/** Uses the content type, or the extension if the type is generic. */
+export function previewKind(type: string, key: string): PreviewKind {
+  const isGenericType = !type || /octet-stream|x-www-form-urlencoded/.test(type);
+  const extension = key.split(".").pop()?.toLowerCase() ?? "";
+  if (/^image\//.test(type) || (isGenericType && /^(png|jpe?g|gif|webp|avif|bmp|ico|svg)$/.test(extension)))
+    return "image";
+  if (/^video\//.test(type) || (isGenericType && /^(mp4|webm|mov|m4v)$/.test(extension))) return "video";
+  if (/^audio\//.test(type) || (isGenericType && /^(mp3|ogg|wav|flac|m4a)$/.test(extension))) return "audio";
+  return "text";
+}
+
+/** Decodes UTF-8, or returns undefined for binary data. If `isTruncated`, the last character may be incomplete. */
+export function decodeText(bytes: Uint8Array, isTruncated: boolean): string | undefined {
+  if (bytes.includes(0)) return undefined;
+  for (let trimmed = 0; trimmed < (isTruncated ? 4 : 1); trimmed++) {
+    try {
+      return new TextDecoder("utf-8", { fatal: true }).decode(bytes.subarray(0, bytes.length - trimmed));
+    } catch {
+      // Retry with one byte less: a character has up to four bytes.
+    }
+  }
+  return undefined;
+}

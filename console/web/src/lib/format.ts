@@ -1,0 +1,58 @@
+// Formatting of numbers, sizes and times.
+
+const UNITS = ["bytes", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+
+export function formatBytes(count: number): string {
+  let unit = 0;
+  let value = count;
+  while (value >= 1024 && unit < UNITS.length - 1) {
+    value /= 1024;
+    unit++;
+  }
+  if (unit === 0) return Math.round(count) === 1 ? "1 byte" : `${Math.round(count)} bytes`;
+  return `${value < 10 ? value.toFixed(1) : Math.round(value)} ${UNITS[unit]}`;
+}
+
+export const formatCount = (value: number): string => value.toLocaleString("en-US");
+
+export const pluralize = (value: number, singular: string, plural = `${singular}s`): string =>
+  `${formatCount(value)} ${value === 1 ? singular : plural}`;
+
+/** Rounds up, so that estimates are not too optimistic. */
+export function formatDuration(seconds: number): string {
+  if (seconds < 90) return pluralize(Math.max(1, Math.ceil(seconds)), "second");
+  if (seconds < 5400) return pluralize(Math.ceil(seconds / 60), "minute");
+  if (seconds < 172_800) return pluralize(Math.ceil(seconds / 3600), "hour");
+  return pluralize(Math.ceil(seconds / 86_400), "day");
+}
+
+export function formatLatency(seconds: number | null | undefined): string {
+  if (seconds === null || seconds === undefined) return "–";
+  const ms = seconds * 1000;
+  if (ms < 10) return `${ms.toFixed(1)} ms`;
+  return ms < 1000 ? `${Math.round(ms)} ms` : `${(ms / 1000).toFixed(1)} s`;
+}
+
+export const formatRate = (value: number): string =>
+  value > 0 && value < 10 ? value.toFixed(1) : formatCount(Math.round(value));
+
+const DAY: Intl.DateTimeFormatOptions = { day: "numeric", month: "short", year: "numeric" };
+const MINUTE: Intl.DateTimeFormatOptions = { hour: "2-digit", minute: "2-digit", hour12: false };
+
+export function formatDateTime(date: Date | undefined): string {
+  if (!date || Number.isNaN(date.getTime())) return "–";
+  return date.toLocaleString("en-GB", { ...DAY, ...MINUTE });
+}
+
+/** Includes the weekday and omits the year. */
+export const formatExpiry = (date: Date): string =>
+  date.toLocaleString("en-GB", { weekday: "long", day: "numeric", month: "long", ...MINUTE });
+
+export const formatTime = (date: Date): string =>
+  date.toLocaleTimeString("en-GB", { hour12: false, hour: "2-digit", minute: "2-digit", second: "2-digit" });
+
+/** The last segment of a key. */
+export function baseName(key: string): string {
+  const parts = key.split("/");
+  return parts.pop() || `${parts.pop() ?? ""}/`;
+}

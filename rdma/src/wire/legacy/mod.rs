@@ -1,0 +1,103 @@
+//! **Legacy: only for peers of release be64bb09**, which encrypt but do not speak TLS. Remove this
+//! module when that release is no longer supported.
+//!
+//! Keys that two ends have in common, and that cannot be computed from anything that is kept: forward secrecy.
+//!
+//! ```text
+//! secret           = HKDF-SHA256, extract: salt = session key of the handshake, input = X25519 of both nonces
+//! initiator's      = expand(secret, "initiator to acceptor")     32 bytes: of what the initiator sends
+//! acceptor's       = expand(secret, "acceptor to initiator")
+//! binding          = expand(secret, "binding")                   names this connection to whoever proves something over it
+//! over shm, verbs  = expand(secret, "written by the initiator"), expand(secret, "written by the acceptor") beside the first two
+//! ```
+//!
+//! The session key covers the cluster key and both nonces: who has no cluster key cannot be one of the ends.
+
+pub(crate) mod record;
+
+use super::keys::Agreed;
+use aws_lc_rs::agreement::{PrivateKey, UnparsedPublicKey, X25519, agree};
+use aws_lc_rs::error::Unspecified;
+use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
+use record::{Opener, Sealer};
+use zeroize::Zeroizing;
+
+/// Of a public key.
+pub(crate) const PUBLIC_BYTES: usize = 32;
+
+/// The key pair of one end, for one connection.
+pub(crate) struct Ephemeral {
+    private: PrivateKey,
+    pub(crate) public: [u8; PUBLIC_BYTES],
+}
+
+impl Ephemeral {
+    /// Of the system's numbers: a process that was forked goes on with those of its parent.
+    pub(crate) fn generate() -> Result<Self, Unspecified> {
+        // Not AWS-LC's generator, whose slow first seeding unencrypted connections need not wait for.
+        let mut seed = Zeroizing::new([0; 32]);
+        getrandom::fill(&mut *seed).map_err(|_| Unspecified)?;
+        let private = PrivateKey::from_private_key(&X25519, &*seed)?;
+        let public = private.compute_public_key()?.as_ref().try_into().map_err(|_| Unspecified)?;
+        Ok(Self { private, public })
+    }
+
+    /// What both ends have in common. Fails for a peer whose key would give the same secret whatever ours is.
+    pub(crate) fn agree(
+        self,
+        theirs: &[u8; PUBLIC_BYTES],
+        session_key: &[u8; 32],
+    ) -> Result<Agreed, Unspecified> {
+        agree(&self.private, UnparsedPublicKey::new(&X25519, theirs), Unspecified, |shared| {
+            Ok(Agreed(Salt::new(HKDF_SHA256, session_key).extract(shared)))
+        })
+    }
+}
+
+/// The two directions of a stream.
+pub(crate) fn records(secret: &Agreed, is_initiator: bool) -> Result<(Sealer, Opener), Unspecified> {
+    let initiators = secret.keys("initiator to acceptor")?;
+    let acceptors = secret.keys("acceptor to initiator")?;
+    let (ours, theirs) = if is_initiator { (initiators, acceptors) } else { (acceptors, initiators) };
+    Ok((Sealer::new(ours), Opener::new(theirs)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::document::{is_documented, vector};
+
+    fn documented(name: &str) -> [u8; 32] {
+        let digits = vector(name);
+        std::array::from_fn(|at| u8::from_str_radix(&digits[2 * at..2 * at + 2], 16).unwrap())
+    }
+
+    #[test]
+    fn keys_and_records_are_the_documented_ones() {
+        let shared = documented("X25519");
+        let agreed = Agreed(Salt::new(HKDF_SHA256, &documented("session")).extract(&shared));
+        let mut sealer = records(&agreed, true).unwrap().0;
+        let (mut first, mut second) = (Vec::new(), Vec::new());
+        sealer.seal([&b"10-4"[..]], usize::MAX, &mut first);
+        sealer.seal([&b"over"[..], b" and out"], usize::MAX, &mut second);
+        is_documented(&[
+            ("initiator to acceptor", &agreed.bytes("initiator to acceptor").unwrap()),
+            ("acceptor to initiator", &agreed.bytes("acceptor to initiator").unwrap()),
+            ("binding", &agreed.bytes("binding").unwrap()),
+            ("record 0", &first),
+            ("record 1", &second),
+        ]);
+    }
+
+    #[test]
+    fn two_ends_have_one_secret_and_a_third_has_another() {
+        let [left, right, third] = std::array::from_fn(|_| Ephemeral::generate().unwrap());
+        let (to_left, to_right) = (left.public, right.public);
+        let here = left.agree(&to_right, &[1; 32]).unwrap().bytes("binding").unwrap();
+        let there = right.agree(&to_left, &[1; 32]).unwrap().bytes("binding").unwrap();
+        assert_eq!(here, there);
+        assert_ne!(third.agree(&to_left, &[1; 32]).unwrap().bytes("binding").unwrap(), here);
+        let zero = Ephemeral::generate().unwrap().agree(&[0; 32], &[1; 32]);
+        assert!(zero.is_err(), "a key that has nothing to do with ours");
+    }
+}
