@@ -8,6 +8,7 @@ use tenfour_kms::Keys;
 use tenfour_metadata_client::api::cluster::ClusterDone;
 use tenfour_metadata_client::api::index::{IndexDone, VersionPage, VersionsRequest};
 use tenfour_metadata_client::api::{ClusterCommand, Config, IndexAnswer, ListPage, ListRequest};
+use tenfour_ops::NotReady;
 use tenfour_ops::encryption::EncryptionRules;
 use tenfour_ops::transfer::{
     Authorise, Destination, OpenBucket, ReadError, Reading, Source, Stored, Wanted, WriteError,
@@ -22,7 +23,7 @@ impl Backend for Gateway {
         self.free_bytes()
     }
 
-    async fn readiness(&self) -> Result<(), String> {
+    async fn readiness(&self) -> Result<(), NotReady> {
         Gateway::readiness(self).await
     }
 

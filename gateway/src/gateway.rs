@@ -22,6 +22,7 @@ use tenfour_erasure::Codec;
 use tenfour_kms::service::ServiceConfigError;
 use tenfour_kms::{Keys, KeysConfig};
 use tenfour_metadata_client::{Lease, Metadata, MetadataConfig, MetadataError};
+use tenfour_ops::NotReady;
 use tenfour_ops::counters::Counters;
 use tenfour_ops::encryption::EncryptionRules;
 use tenfour_ops::lifecycle::DAY;
@@ -278,7 +279,7 @@ impl Gateway {
     }
 
     /// Whether requests can be served now; else why not.
-    pub async fn readiness(&self) -> Result<(), String> {
+    pub async fn readiness(&self) -> Result<(), NotReady> {
         self.readiness.look(&self.shared.metadata, &self.shared.nodes).await
     }
 

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::IndexQuery;
 use tenfour_metadata_client::{Metadata, MetadataError};
+use tenfour_ops::NotReady;
 use tenfour_placement::{ClusterMap, Slot};
 use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{BucketId, MetaGroupId, Scaled};
@@ -24,7 +25,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 pub(crate) struct Readiness {
     ending: AtomicBool,
     /// Held by whoever looks; others wait for what he finds.
-    found: Mutex<Option<(Instant, Result<(), String>)>>,
+    found: Mutex<Option<(Instant, Result<(), NotReady>)>>,
 }
 
 impl Readiness {
@@ -39,9 +40,9 @@ impl Readiness {
     }
 
     /// Whether requests can be served now; else why not.
-    pub(crate) async fn look(&self, metadata: &Metadata, nodes: &Nodes) -> Result<(), String> {
+    pub(crate) async fn look(&self, metadata: &Metadata, nodes: &Nodes) -> Result<(), NotReady> {
         if self.is_ending() {
-            return Err("this gateway is about to end".to_owned());
+            return Err(NotReady::Stopping);
         }
         let mut found = self.found.lock().await;
         if let Some((when, known)) = &*found
@@ -55,9 +56,9 @@ impl Readiness {
             Err((group, why)) => {
                 // Addresses are for who reads the log, not for everybody who asks.
                 if was_ready {
-                    tracing::warn!(%group, why, "this gateway is not ready: a group of the metadata does not answer");
+                    tracing::warn!(%group, why = why.to_string(), "this gateway is not ready: a group of the metadata does not answer");
                 }
-                Err(format!("metadata group {group} does not answer"))
+                Err(NotReady::Metadata(group))
             }
         };
         *found = Some((Instant::now(), now.clone()));
@@ -65,8 +66,16 @@ impl Readiness {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+enum ProbeError {
+    #[error(transparent)]
+    Metadata(#[from] MetadataError),
+    #[error("no answer in time")]
+    Timeout,
+}
+
 /// Else which group does not, and why.
-async fn metadata_answers(metadata: &Metadata) -> Result<(), (MetaGroupId, String)> {
+async fn metadata_answers(metadata: &Metadata) -> Result<(), (MetaGroupId, ProbeError)> {
     let buckets_and_users = async { metadata.refresh_config().await.map(drop) };
     let is_answered = async |group: MetaGroupId| {
         let question = IndexQuery::IsEmpty { bucket: BucketId(0) };
@@ -80,17 +89,17 @@ async fn metadata_answers(metadata: &Metadata) -> Result<(), (MetaGroupId, Strin
 async fn in_time(
     group: MetaGroupId,
     answer: impl Future<Output = Result<(), MetadataError>>,
-) -> Result<(), (MetaGroupId, String)> {
+) -> Result<(), (MetaGroupId, ProbeError)> {
     match timeout(ANSWER_WITHIN.scaled(), answer).await {
-        Ok(answer) => answer.map_err(|error| (group, error.to_string())),
-        Err(_) => Err((group, "no answer in time".to_owned())),
+        Ok(answer) => answer.map_err(|error| (group, error.into())),
+        Err(_) => Err((group, ProbeError::Timeout)),
     }
 }
 
 /// Whether the nodes that are connected hold enough of any placement group to read from it.
-fn can_read(map: &ClusterMap, nodes: &View) -> Result<(), String> {
+fn can_read(map: &ClusterMap, nodes: &View) -> Result<(), NotReady> {
     if map.groups.is_empty() {
-        return Err("no placement groups are laid yet: `tenfour admin lay-groups` does it, once".to_owned());
+        return Err(NotReady::NoPlacementGroups);
     }
     let is_there = |slot: &&Slot| {
         let mut places = std::iter::once(&slot.target).chain(&slot.sources);
@@ -100,7 +109,7 @@ fn can_read(map: &ClusterMap, nodes: &View) -> Result<(), String> {
         return Ok(());
     }
     let connected = map.nodes.keys().filter(|node| nodes.is_connected(**node)).count();
-    Err(format!("only {connected} of {} nodes can be reached, too few to read any object", map.nodes.len()))
+    Err(NotReady::TooFewNodes { connected, total: map.nodes.len() })
 }
 
 #[cfg(test)]
@@ -119,10 +128,10 @@ mod tests {
             targets: (0..14).map(|id| (TargetId(id), target(id))).collect(),
             ..ClusterMap::default()
         };
-        assert!(can_read(&map, &View::of_connected(14)).unwrap_err().contains("lay-groups"));
+        assert!(can_read(&map, &View::of_connected(14)).unwrap_err().to_string().contains("lay-groups"));
         map.groups = vec![PlacementGroup { slots: std::array::from_fn(slot) }];
         assert_eq!(can_read(&map, &View::of_connected(10)), Ok(()));
-        let why = can_read(&map, &View::of_connected(9)).unwrap_err();
+        let why = can_read(&map, &View::of_connected(9)).unwrap_err().to_string();
         assert!(why.starts_with("only 9 of 14 nodes can be reached"), "{why}");
         map.groups[0].slots[13].sources = vec![TargetId(0)];
         assert_eq!(can_read(&map, &View::of_connected(9)), Ok(()), "what moves may still be where it was");

@@ -26,6 +26,7 @@ pub mod headers;
 pub mod key_uses;
 pub mod lifecycle;
 pub mod listing;
+mod not_ready;
 pub mod notification;
 pub mod pace;
 pub mod policy_check;
@@ -42,6 +43,8 @@ pub mod transport;
 pub mod upload;
 pub mod upload_listing;
 pub mod users;
+
+pub use not_ready::NotReady;
 
 use crate::counters::Counters;
 use crate::transfer::{
@@ -70,7 +73,7 @@ pub trait Backend: Send + Sync + 'static {
         usize::MAX
     }
     /// Whether requests can be served now; else why not.
-    async fn readiness(&self) -> Result<(), String> {
+    async fn readiness(&self) -> Result<(), NotReady> {
         Ok(())
     }
     /// Whether it is about to end: connections are not to be kept.

@@ -24,6 +24,33 @@ const TRY_AGAIN: Duration = Duration::from_millis(250);
 /// Endpoints of one node that are remembered as failing.
 const AVOIDED_MAX: usize = 16;
 
+/// Why no endpoint of a node works.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PathError {
+    #[error("none of its endpoints ({}) can be used from here", .0.join(", "))]
+    NoUsableEndpoint(Vec<String>),
+    /// The last endpoint that was tried.
+    #[error("{0}: {1}")]
+    Failed(Endpoint, AttemptError),
+}
+
+/// Why one endpoint does not work.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AttemptError {
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    #[error("it did not answer in time")]
+    Timeout,
+    #[error("another node or cluster answers")]
+    WrongNode,
+    #[error("it grants no slots")]
+    NoSlots,
+    #[error("the first message is not its slots")]
+    UnexpectedMessage,
+    #[error("its slots did not come")]
+    NoGreeting,
+}
+
 /// A node that answers.
 pub(super) struct Connected {
     pub(super) connection: Connection,
@@ -67,22 +94,22 @@ impl Paths {
         advertised: &[String],
         domain: &Domain,
         hello: &Hello,
-    ) -> Result<Connected, String> {
+    ) -> Result<Connected, PathError> {
         let usable = domain.ways_to(advertised, self.turn);
         self.avoided.retain(|(endpoint, ..)| usable.contains(endpoint));
         let order = self.in_order(&usable);
-        let mut why = format!("none of its endpoints ({}) can be used from here", advertised.join(", "));
+        let mut why = PathError::NoUsableEndpoint(advertised.to_vec());
         for (number, endpoint) in order.iter().copied().enumerate() {
             let within = self.patience_with(endpoint, order.get(number + 1).copied()).scaled();
             let attempted = timeout(within, self.attempt(endpoint, domain, hello)).await;
-            match attempted.unwrap_or_else(|_| Err("it did not answer in time".to_owned())) {
+            match attempted.unwrap_or(Err(AttemptError::Timeout)) {
                 Ok(connected) => {
                     self.tell(&connected.endpoint, &usable);
                     return Ok(connected);
                 }
                 Err(reason) => {
-                    why = format!("{endpoint}: {reason}");
-                    self.avoid(endpoint, reason);
+                    self.avoid(endpoint, reason.to_string());
+                    why = PathError::Failed(endpoint.clone(), reason);
                 }
             }
         }
@@ -165,7 +192,7 @@ impl Paths {
                     self.avoided.retain(|(avoided, ..)| avoided != endpoint);
                     return Some(connected);
                 }
-                Err(reason) => self.avoid(endpoint, reason),
+                Err(reason) => self.avoid(endpoint, reason.to_string()),
             }
         }
         None
@@ -205,7 +232,7 @@ impl Paths {
         endpoint: &Endpoint,
         domain: &Domain,
         hello: &Hello,
-    ) -> Result<Connected, String> {
+    ) -> Result<Connected, AttemptError> {
         let connected = domain.connect(endpoint, options(hello)).await;
         match &connected {
             Ok(_) => self.told_refusal = false,
@@ -214,7 +241,7 @@ impl Paths {
             }
             Err(_) => {}
         }
-        greeted(connected.map_err(|error| error.to_string())?, endpoint, hello).await
+        greeted(connected?, endpoint, hello).await
     }
 
     /// Whether there is a better way than this one that might be tried.
@@ -281,20 +308,24 @@ fn options(hello: &Hello) -> ConnectOptions {
 }
 
 /// The connection with the slots that the node grants it, if it is the right one.
-async fn greeted(connection: Connection, endpoint: &Endpoint, hello: &Hello) -> Result<Connected, String> {
+async fn greeted(
+    connection: Connection,
+    endpoint: &Endpoint,
+    hello: &Hello,
+) -> Result<Connected, AttemptError> {
     if connection.peer_private_data() != hello.to_bytes() {
-        return Err("another node or cluster answers".to_owned());
+        return Err(AttemptError::WrongNode);
     }
     match timeout(CONNECT_DEADLINE.scaled(), connection.recv()).await {
         Ok(Ok(Received::Message(message))) => match FromNode::from_bytes(&message) {
             // Nodes of earlier versions let in whom they have no memory for at the moment.
-            Ok(FromNode::Slots { slots, .. }) if slots.is_empty() => Err("it grants no slots".to_owned()),
+            Ok(FromNode::Slots { slots, .. }) if slots.is_empty() => Err(AttemptError::NoSlots),
             Ok(FromNode::Slots { slots, .. }) => {
                 Ok(Connected { connection, slots, endpoint: endpoint.clone(), since: Instant::now() })
             }
-            _ => Err("the first message is not its slots".to_owned()),
+            _ => Err(AttemptError::UnexpectedMessage),
         },
-        _ => Err("its slots did not come".to_owned()),
+        _ => Err(AttemptError::NoGreeting),
     }
 }
 

@@ -153,7 +153,7 @@ async fn keep_connected(peer: Arc<Peer>, shared: Weak<Shared>) {
                 }
             }
             Err(why) => {
-                tracing::debug!(node = %peer.id, why, "not connected");
+                tracing::debug!(node = %peer.id, why = why.to_string(), "not connected");
                 if peer.rest.end() {
                     around.credits.not_woken(peer.id);
                 }

@@ -73,7 +73,8 @@ impl Aws {
 
     async fn ask(&self, client: &Client, operation: &str, body: &Value) -> Result<Answer, KeyError> {
         let text = self.credentials.text().await?;
-        let credentials = Credentials::read(&text, self.profile.as_deref()).map_err(KeyError::Unavailable)?;
+        let credentials = Credentials::read(&text, self.profile.as_deref())
+            .map_err(|error| KeyError::Unavailable(error.to_string()))?;
         let body = body.to_string();
         let headers = self.headers(client.url(), &credentials, operation, &body);
         let headers = headers.map_err(|error| KeyError::Unavailable(error.to_string()))?;
@@ -119,9 +120,15 @@ impl Aws {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "its credentials file has no `access_key` and `secret_key` in the profile {0:?}: check the file and the option `profile`"
+)]
+struct IncompleteProfile(String);
+
 impl<'a> Credentials<'a> {
     /// Reads one profile: the named one, else `default`, else the only one. Lines before the first section belong to `default`.
-    fn read(text: &'a str, profile: Option<&str>) -> Result<Self, String> {
+    fn read(text: &'a str, profile: Option<&str>) -> Result<Self, IncompleteProfile> {
         let (mut profiles, mut section) = (BTreeMap::<&str, Self>::new(), DEFAULT_PROFILE);
         for line in text.lines().map(str::trim) {
             if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
@@ -145,9 +152,7 @@ impl<'a> Credentials<'a> {
         let name = profile.or(only).unwrap_or(DEFAULT_PROFILE);
         let found =
             profiles.get(name).filter(|found| !found.access_key.is_empty() && !found.secret_key.is_empty());
-        found.copied().ok_or_else(|| {
-            format!("its credentials file has no `access_key` and `secret_key` in the profile {name:?}: check the file and the option `profile`")
-        })
+        found.copied().ok_or_else(|| IncompleteProfile(name.to_owned()))
     }
 }
 

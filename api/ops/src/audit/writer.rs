@@ -7,10 +7,13 @@ use super::webhook::{Done, Posts};
 use super::{AuditError, AuditTarget};
 use bytes::{Buf as _, Bytes};
 use parking_lot::Mutex;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tenfour_outbound::events::SendError;
 use tenfour_types::Scaled as _;
+use tokio::task::JoinError;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Lines that come within this are written together.
@@ -21,6 +24,20 @@ const AGAIN_AFTER: Duration = Duration::from_millis(500);
 const SEND_WITHIN: Duration = Duration::from_secs(10);
 /// What goes on is said so often.
 const WARN_EVERY: Duration = Duration::from_mins(1);
+
+#[derive(Debug, thiserror::Error)]
+enum WriteError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+    #[error(transparent)]
+    Webhook(#[from] SendError),
+    #[error("the syslog server takes nothing")]
+    SyslogTimeout,
+    #[error("the webhook does not answer")]
+    WebhookTimeout,
+}
 
 pub(super) enum Sink {
     File(Arc<Mutex<LogFile>>),
@@ -42,28 +59,28 @@ impl Sink {
     }
 
     /// Writes the first lines. After an error, they may be taken later.
-    async fn write(&mut self, lines: &Bytes) -> Result<Done, String> {
+    async fn write(&mut self, lines: &Bytes) -> Result<Done, WriteError> {
         match self {
             Self::File(file) => {
                 let (file, lines) = (file.clone(), lines.clone());
                 let written = tokio::task::spawn_blocking(move || {
                     let written = file.lock().write(&lines);
-                    written.map(|()| Done::Written(lines.len())).map_err(|error| error.to_string())
+                    written.map(|()| Done::Written(lines.len()))
                 });
-                written.await.map_err(|error| error.to_string())?
+                Ok(written.await??)
             }
             Self::Syslog(syslog) => {
                 let end = lines.iter().position(|&byte| byte == b'\n').unwrap_or(lines.len());
                 let line = String::from_utf8_lossy(&lines[..end]);
                 let sent = timeout(SEND_WITHIN.scaled(), syslog.send(&line)).await;
-                let sent = sent.map_err(|_| "the syslog server takes nothing".to_owned())?;
+                let sent = sent.map_err(|_| WriteError::SyslogTimeout)?;
                 let bytes = lines.len().min(end + 1);
                 let done = |fits| if fits { Done::Written(bytes) } else { Done::Refused(bytes) };
-                sent.map(done).map_err(|error| error.to_string())
+                Ok(done(sent?))
             }
             Self::Webhook(posts) => {
                 let sent = timeout(SEND_WITHIN.scaled(), posts.send(lines)).await;
-                sent.map_err(|_| "the webhook does not answer".to_owned())?.map_err(|error| error.to_string())
+                Ok(sent.map_err(|_| WriteError::WebhookTimeout)??)
             }
         }
     }
@@ -101,7 +118,7 @@ impl Writer {
                     }
                     Err(error) => {
                         self.queue.is_failing.store(true, Ordering::Relaxed);
-                        self.warn(&error);
+                        self.warn(&error.to_string());
                         sleep(AGAIN_AFTER.scaled()).await;
                     }
                 }

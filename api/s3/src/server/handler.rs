@@ -37,6 +37,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_api_rdma::token::Tokens;
 use tenfour_ops::Backend;
+use tenfour_ops::NotReady;
 use tenfour_ops::audit::UNLOGGED;
 use tenfour_ops::audit::buckets::deliver;
 use tenfour_ops::key_uses::KeyUses;
@@ -169,13 +170,13 @@ impl Handler {
     ) -> Result<(HttpResponse, Option<Watch>), HttpError> {
         if is_monitor(&request, &self.rules) {
             let readiness = match request.uri().path() {
-                READY_PATH if !self.logs.audit.admits() => Err(UNLOGGED.to_owned()),
+                READY_PATH if !self.logs.audit.admits() => Err(NotReady::AuditLog),
                 READY_PATH => self.backend.readiness().await,
                 _ => Ok(()),
             };
             let answer = match readiness {
                 Ok(()) => ready(),
-                Err(why) => not_ready(&why),
+                Err(why) => not_ready(&why.to_string()),
             };
             return Ok((answer, None));
         }

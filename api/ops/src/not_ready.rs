@@ -1,0 +1,28 @@
+//! The reasons that a gateway reports at `/-/ready`.
+
+use tenfour_types::MetaGroupId;
+
+/// Why a gateway cannot serve requests. Anonymous clients see the message, so it names no addresses.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum NotReady {
+    /// It is shutting down.
+    #[error("this gateway is about to end")]
+    Stopping,
+    /// A metadata group is unavailable.
+    #[error("metadata group {0} does not answer")]
+    Metadata(MetaGroupId),
+    /// The cluster has no placement groups yet.
+    #[error("no placement groups are laid yet: `tenfour admin lay-groups` does it, once")]
+    NoPlacementGroups,
+    /// No placement group is readable.
+    #[error("only {connected} of {total} nodes can be reached, too few to read any object")]
+    TooFewNodes {
+        /// Nodes that this gateway is connected to.
+        connected: usize,
+        /// Nodes in the cluster map.
+        total: usize,
+    },
+    /// The audit log cannot be written, and requests must be logged.
+    #[error("{}", crate::audit::UNLOGGED)]
+    AuditLog,
+}
