@@ -1,7 +1,8 @@
 //! Connections from a gateway to other services.
 //!
-//! [`events`] sends messages to webhooks, NATS and Kafka. [`tls_client`] configures TLS for key services and identity providers.
+//! [`events`] sends messages to webhooks, NATS and Kafka. [`http_client`] is the servers' only HTTP client.
 
 pub mod events;
+pub mod http_client;
 pub mod percent;
 pub mod tls_client;

@@ -1,4 +1,4 @@
-//! TLS configuration for connections to key services and identity providers.
+//! TLS configuration for connections to other services.
 
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
@@ -30,7 +30,6 @@ pub fn config(ca_file: Option<&Path>) -> Result<ClientConfig, TlsClientError> {
         Some(file) => Arc::new(read_roots(file)?),
         None => SYSTEM_ROOTS.clone(),
     };
-    #[expect(deprecated, reason = "what it lacks is key exchange that withstands quantum computers")]
     let provider = Arc::new(aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| TlsClientError::Tls(error.to_string()))?;

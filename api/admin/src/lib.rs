@@ -17,7 +17,7 @@ mod signed;
 mod sts;
 
 pub use routes::AdminConfig;
-pub use sts::oidc::IdentityProviderConfig;
+pub use sts::oidc::{IdentityProviderConfig, IssuerError};
 
 use admin::Admin;
 use answer::{ApiError, Xml};

@@ -4,18 +4,14 @@ use super::super::KeyError;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client as Pool;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
 use parking_lot::Mutex;
-use std::error::Error as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use tenfour_outbound::tls_client::{self, TlsClientError};
+use tenfour_outbound::http_client::{HttpClient, Options, RequestError};
+use tenfour_outbound::tls_client::TlsClientError;
 use tenfour_types::Scaled as _;
 use thiserror::Error;
-use tokio::sync::Semaphore;
+use tokio::sync::{AcquireError, Semaphore};
 use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
@@ -41,6 +37,21 @@ pub enum ClientError {
     Tls(#[from] TlsClientError),
 }
 
+/// Why one attempt failed. It is retried.
+#[derive(Debug, thiserror::Error)]
+enum AttemptError {
+    #[error(transparent)]
+    Closed(#[from] AcquireError),
+    #[error("its URL cannot be asked")]
+    Url,
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error("{0}")]
+    Body(Box<dyn std::error::Error + Send + Sync>),
+    #[error("it answers with {0}")]
+    Status(StatusCode),
+}
+
 /// A question, to be sent as often as it takes.
 pub struct Question {
     /// Where to, below the service's URL: begins with a slash.
@@ -62,7 +73,7 @@ pub struct Answer {
 /// Asks one service.
 pub struct Client {
     url: String,
-    pool: Pool<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    pool: HttpClient,
     within: Duration,
     turns: Semaphore,
     /// When all attempts had failed, and why.
@@ -77,10 +88,7 @@ impl Client {
         if !url.parse().is_ok_and(|uri| is_url(&uri)) {
             return Err(ClientError::Url(url));
         }
-        let config = tls_client::config(ca_file)?;
-        let connector =
-            HttpsConnectorBuilder::new().with_tls_config(config).https_or_http().enable_http1().build();
-        let pool = Pool::builder(TokioExecutor::new()).build(connector);
+        let pool = HttpClient::new(Options { ca_file, ..Options::default() })?;
         Ok(Self { url, pool, within, turns: Semaphore::new(AT_ONCE), failed: Mutex::default() })
     }
 
@@ -99,7 +107,7 @@ impl Client {
         let (mut pause, mut why) = (PAUSE, String::new());
         for attempt in 1..=ATTEMPTS {
             let answered = timeout(self.within.scaled(), async {
-                let _turn = self.turns.acquire().await.map_err(|error| error.to_string())?;
+                let _turn = self.turns.acquire().await?;
                 self.attempt(question).await
             });
             match answered.await {
@@ -107,7 +115,7 @@ impl Client {
                     *self.failed.lock() = None;
                     return Ok(answer);
                 }
-                Ok(Err(error)) => why = error,
+                Ok(Err(error)) => why = error.to_string(),
                 Err(_) => why = format!("no answer within {} s", self.within.scaled().as_secs_f32()),
             }
             if attempt < ATTEMPTS {
@@ -120,25 +128,18 @@ impl Client {
         Err(KeyError::Unavailable(why))
     }
 
-    async fn attempt(&self, question: &Question) -> Result<Answer, String> {
+    async fn attempt(&self, question: &Question) -> Result<Answer, AttemptError> {
         let mut request = Request::new(Full::new(question.body.clone()));
         let url = format!("{}{}", self.url, question.path);
         *request.method_mut() = Method::POST;
-        *request.uri_mut() = url.parse().map_err(|_| "its URL cannot be asked".to_owned())?;
+        *request.uri_mut() = url.parse().map_err(|_| AttemptError::Url)?;
         *request.headers_mut() = question.headers.clone();
-        let answer = self.pool.request(request).await.map_err(|error| {
-            // What is wrong is said by the innermost cause.
-            let mut cause = error.source();
-            while let Some(next) = cause.and_then(std::error::Error::source) {
-                cause = Some(next);
-            }
-            cause.map_or_else(|| error.to_string(), ToString::to_string)
-        })?;
+        let answer = self.pool.send(request).await?;
         let status = answer.status();
         let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-        let body = Zeroizing::new(body.map_err(|error| error.to_string())?.to_bytes().to_vec());
+        let body = Zeroizing::new(body.map_err(AttemptError::Body)?.to_bytes().to_vec());
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
-            return Err(format!("it answers with {status}"));
+            return Err(AttemptError::Status(status));
         }
         Ok(Answer { status, body })
     }

@@ -292,7 +292,6 @@ async fn a_service_is_believed_by_its_certificate() {
     let (service, folder) = (StandIn::new("t"), tempfile::tempdir().unwrap());
     let CertifiedKey { cert, signing_key } = generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let key = PrivateKeyDer::try_from(signing_key.serialize_der()).unwrap();
-    #[expect(deprecated, reason = "as the client's")]
     let config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(vec![cert.der().clone()], key));

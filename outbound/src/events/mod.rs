@@ -13,13 +13,10 @@ use kafka::Kafka;
 use nats::Nats;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 use tenfour_types::Scaled as _;
 use thiserror::Error;
 use tokio::time::timeout;
-use tokio_rustls::rustls::crypto::aws_lc_rs;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use webhook::Webhook;
 
 /// A target has so long to take one message.
@@ -194,16 +191,6 @@ async fn with_timeout<T>(step: impl Future<Output = Result<T, SendError>>) -> Re
     timeout(limit, step)
         .await
         .map_err(|_| SendError::new(format!("no response within {} s", limit.as_secs())))?
-}
-
-/// Trusts the system's CA certificates.
-fn tls_config() -> Result<ClientConfig, SendError> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    #[expect(deprecated, reason = "what it lacks is key exchange that withstands quantum computers")]
-    let provider = Arc::new(aws_lc_rs::default_provider());
-    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    Ok(config.map_err(SendError::new)?.with_root_certificates(roots).with_no_client_auth())
 }
 
 #[cfg(test)]

@@ -4,9 +4,10 @@
 //! `PING`: the message was accepted if the `PONG` arrives with no `-ERR` before it. This needs no permission but to publish to the subject. With
 //! JetStream, the stream's reply is the acknowledgement.
 
+use super::SendError;
 use super::connections::{Protocol, dial, first_success};
-use super::{SendError, tls_config};
 use crate::percent::percent_decode;
+use crate::tls_client;
 use bytes::Bytes;
 use hyper::http::uri::Authority;
 use parking_lot::Mutex;
@@ -99,7 +100,7 @@ impl Nats {
         let uses_tls = server.requires_tls || info.tls_required;
         let stream: Box<dyn Stream> = if uses_tls {
             let name = ServerName::try_from(server.name.clone()).map_err(io::Error::other)?;
-            let connector = TlsConnector::from(Arc::new(tls_config().map_err(io::Error::other)?));
+            let connector = TlsConnector::from(Arc::new(tls_client::config(None).map_err(io::Error::other)?));
             Box::new(connector.connect(name, tcp.into_inner()).await?)
         } else {
             Box::new(tcp)

@@ -1,27 +1,21 @@
 //! Events as POSTs.
 
-use super::{EventsConfigError, SendError, Token, tls_config};
+use super::{EventsConfigError, SendError, Token};
+use crate::http_client::{HttpClient, Options};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, USER_AGENT};
 use hyper::{Method, Request, StatusCode, Uri};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
-use std::error::Error as _;
 use std::sync::OnceLock;
 
 /// Of an answer, so much is read, so that its connection can serve the next event.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 
-type Http = Client<HttpsConnector<HttpConnector>, Full<Bytes>>;
-
 /// An HTTP endpoint that receives messages as POST requests.
 pub struct Webhook {
     url: Uri,
     authorization: Option<HeaderValue>,
-    http: OnceLock<Http>,
+    http: OnceLock<HttpClient>,
 }
 
 impl Webhook {
@@ -54,18 +48,11 @@ impl Webhook {
         let http = match self.http.get() {
             Some(http) => http,
             None => {
-                let http = client()?;
+                let http = HttpClient::new(Options::default()).map_err(SendError::new)?;
                 self.http.get_or_init(|| http)
             }
         };
-        let answer = http.request(request).await.map_err(|error| {
-            // What is wrong is said by the innermost cause.
-            let mut cause = error.source();
-            while let Some(next) = cause.and_then(std::error::Error::source) {
-                cause = Some(next);
-            }
-            SendError::new(cause.map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}")))
-        })?;
+        let answer = http.send(request).await.map_err(|error| SendError::new(error.with_stage()))?;
         let status = answer.status();
         drop(Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await);
         let why = format!("it answers with {status}");
@@ -79,10 +66,4 @@ impl Webhook {
             _ => Err(SendError::new(why)),
         }
     }
-}
-
-fn client() -> Result<Http, SendError> {
-    let connector =
-        HttpsConnectorBuilder::new().with_tls_config(tls_config()?).https_or_http().enable_http1();
-    Ok(Client::builder(TokioExecutor::new()).build(connector.build()))
 }

@@ -1,15 +1,15 @@
 //! A client that signs by hand, so that it can also sign wrongly.
 
+use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use hmac::{Hmac, KeyInit as _, Mac as _};
 use http_body_util::{BodyExt as _, Collected, Full};
 use hyper::header::HeaderValue;
 use hyper::{HeaderMap, Request, StatusCode};
 use hyper_util::rt::TokioIo;
-use sha2::{Digest as _, Sha256};
 use std::net::SocketAddr;
+use tenfour_types::sigv4::sha256_hex;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::net::TcpStream;
@@ -95,7 +95,7 @@ impl Call {
 
     /// Signed for another service than S3: then the body is signed too.
     pub fn service(mut self, service: &'static str) -> Self {
-        self.payload = hex::encode(Sha256::digest(&self.body));
+        self.payload = sha256_hex(&self.body);
         Self { service, ..self }
     }
 
@@ -129,7 +129,7 @@ impl Call {
         let lines: String = headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
         let canonical =
             format!("{}\n{path}\n{}\n{lines}\n{names}\n{}", self.method, pairs.join("&"), self.payload);
-        let text = format!("AWS4-HMAC-SHA256\n{stamp}\n{scope}\n{}", hex::encode(Sha256::digest(canonical)));
+        let text = format!("AWS4-HMAC-SHA256\n{stamp}\n{scope}\n{}", sha256_hex(canonical.as_bytes()));
         let signature = sign(&self.user.1, &scope, &text);
         let authorization = format!(
             "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={signature}",
@@ -195,6 +195,7 @@ fn dated(time: OffsetDateTime) -> (String, String) {
     (stamp, format!("{day}/us-east-1/s3/aws4_request"))
 }
 
+/// Independent of the `sigv4` module, which the gateway verifies with.
 fn sign(secret_key: &str, scope: &str, text: &str) -> String {
     let secret = format!("AWS4{secret_key}").into_bytes();
     let key = scope.split('/').fold(secret, |key, part| mac(&key, part.as_bytes()));
@@ -202,9 +203,7 @@ fn sign(secret_key: &str, scope: &str, text: &str) -> String {
 }
 
 fn mac(key: &[u8], text: &[u8]) -> Vec<u8> {
-    let mut mac = Hmac::<Sha256>::new_from_slice(key).unwrap();
-    mac.update(text);
-    mac.finalize().into_bytes().to_vec()
+    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text).as_ref().to_vec()
 }
 
 /// Sends a request over a connection of its own.

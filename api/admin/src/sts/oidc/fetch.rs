@@ -4,22 +4,19 @@
 //! machine and what only it reaches are for providers that are there. It goes by the addresses that are connected to, however they are named. No
 //! answer leads elsewhere, and of none is anything told to who asks, but for public keys and the token of who signs in.
 
-use super::issuer::{Issuer, port};
+use super::issuer::{Issuer, IssuerError};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::client::conn::http1;
 use hyper::{Request, StatusCode, Uri, header};
-use hyper_util::rt::TokioIo;
 use std::fmt::Display;
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
+use tenfour_outbound::http_client::{HttpClient, RequestError, host, is_local, is_proxied, port};
 use tenfour_types::Scaled as _;
 use thiserror::Error;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::lookup_host;
 use tokio::time::timeout;
-use tokio_rustls::rustls::pki_types::ServerName;
 
 /// Longest document, bytes.
 const DOCUMENT_BYTES_MAX: usize = 256 << 10;
@@ -27,8 +24,10 @@ const DOCUMENT_BYTES_MAX: usize = 256 << 10;
 const WITHIN: Duration = Duration::from_secs(5);
 /// So many addresses of a host are tried.
 const ADDRESSES_MAX: usize = 4;
-/// Amazon's machines find their own credentials there, and at a link-local address.
-const EC2_METADATA: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
+/// Leaves part of [`WITHIN`] for the response.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// Limit for a lookup whose result is optional, because the proxy can resolve the name.
+const OPTIONAL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why there is no document.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -75,11 +74,6 @@ pub async fn request(url: &str, issuer: Issuer<'_>, resource: Resource<'_>) -> R
     fetch(url, issuer, found, resource).await
 }
 
-/// The host of an address, without the brackets of IPv6.
-fn host(uri: &Uri) -> &str {
-    uri.host().unwrap_or_default().trim_matches(['[', ']'])
-}
-
 /// The same, where these are the addresses of the host.
 async fn fetch(
     url: &str,
@@ -94,50 +88,48 @@ async fn fetch(
     }
     let failed = |why: &(dyn Display + Sync)| FetchError::Failed(url.to_owned(), why.to_string());
     let asked = async {
-        let found = found.await.map_err(|error| failed(&error))?;
-        let is_good =
-            |address: &&SocketAddr| issuer.allows_local || is_provider_here || !is_local(address.ip());
-        let good: Vec<&SocketAddr> = found.iter().filter(is_good).take(ADDRESSES_MAX).collect();
-        if let (None, Some(address)) = (good.first(), found.first()) {
-            return Err(FetchError::Local(url.to_owned(), address.ip()));
-        }
-        let stream = connect(&good).await.map_err(|error| failed(&error))?;
-        if uri.scheme_str() != Some("https") {
-            return get(stream, &uri, issuer, resource).await.map_err(|why| failed(&why));
-        }
-        let name = ServerName::try_from(host(&uri).to_owned()).map_err(|error| failed(&error))?;
-        let tls = issuer.connector().await.map_err(|error| failed(&error))?;
-        let stream = tls.connect(name, stream).await.map_err(|error| failed(&error))?;
-        get(stream, &uri, issuer, resource).await.map_err(|why| failed(&why))
+        let is_guarded = !issuer.allows_local && !is_provider_here;
+        let addresses = if !is_guarded && is_proxied(&uri) {
+            // Leave the name to the proxy, unless it stands for this machine.
+            let found = timeout(OPTIONAL_LOOKUP_TIMEOUT.scaled(), found).await.ok().and_then(Result::ok);
+            found.filter(|found| found.iter().any(|address| is_local(address.ip())))
+        } else {
+            let found = found.await.map_err(|error| failed(&error))?;
+            let is_good = |address: &SocketAddr| !is_guarded || !is_local(address.ip());
+            let good: Vec<_> = found.iter().copied().filter(is_good).take(ADDRESSES_MAX).collect();
+            if let (None, Some(address)) = (good.first(), found.first()) {
+                return Err(FetchError::Local(url.to_owned(), address.ip()));
+            }
+            Some(good)
+        };
+        let client =
+            issuer.client(&uri, addresses, CONNECT_TIMEOUT.scaled()).await.map_err(|error| failed(&error))?;
+        get(&client, &uri, issuer, resource).await.map_err(|error| failed(&error))
     };
     timeout(WITHIN.scaled(), asked).await.map_err(|_| failed(&"no answer in time"))?
 }
 
-/// To the first of a host's addresses that answers.
-async fn connect(addresses: &[&SocketAddr]) -> io::Result<TcpStream> {
-    let mut failed = io::Error::new(io::ErrorKind::NotFound, "the host has no address");
-    // Those that are left have a chance when one does not answer.
-    let each = WITHIN.scaled() / (ADDRESSES_MAX as u32 + 1);
-    for address in addresses {
-        match timeout(each, TcpStream::connect(address)).await {
-            Ok(Ok(stream)) => return Ok(stream),
-            Ok(Err(error)) => failed = error,
-            Err(late) => failed = late.into(),
-        }
-    }
-    Err(failed)
+#[derive(Debug, thiserror::Error)]
+enum GetError {
+    #[error(transparent)]
+    Issuer(#[from] IssuerError),
+    #[error(transparent)]
+    Invalid(#[from] hyper::http::Error),
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error("{0}")]
+    Status(StatusCode),
+    #[error("{0}")]
+    Body(Box<dyn std::error::Error + Send + Sync>),
 }
 
 /// Asks for it, or says why it is not there.
 async fn get(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    client: &HttpClient,
     uri: &Uri,
     issuer: Issuer<'_>,
     resource: Resource<'_>,
-) -> Result<Bytes, String> {
-    let (mut asking, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
-    let path = uri.path_and_query().map_or("/", |path| path.as_str());
+) -> Result<Bytes, GetError> {
     let authority = uri.authority().map_or("", |authority| authority.as_str());
     // Kubernetes serves its keys only as a JWK set, and answers 406 to a request for plain JSON.
     let accept = match resource {
@@ -147,10 +139,10 @@ async fn get(
     let (mut request, body) = match resource {
         Resource::Form(post) => {
             let request =
-                Request::post(path).header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
+                Request::post(uri).header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
             (request, Bytes::from(post.form.clone()))
         }
-        Resource::Discovery | Resource::Keys => (Request::get(path), Bytes::new()),
+        Resource::Discovery | Resource::Keys => (Request::get(uri), Bytes::new()),
     };
     request = request.header(header::HOST, authority).header(header::ACCEPT, accept);
     if let Resource::Form(Post { authorization: Some(authorization), .. }) = resource {
@@ -160,23 +152,13 @@ async fn get(
     {
         request = request.header(header::AUTHORIZATION, token);
     }
-    let request = request.body(Full::new(body));
-    let asked = async {
-        let answer = asking.send_request(request.map_err(|error| error.to_string())?).await;
-        let answer = answer.map_err(|error| error.to_string())?;
-        // A redirection too: it is not followed.
-        if answer.status() != StatusCode::OK {
-            return Err(answer.status().to_string());
-        }
-        let body = Limited::new(answer.into_body(), DOCUMENT_BYTES_MAX).collect().await;
-        body.map(http_body_util::Collected::to_bytes).map_err(|error| error.to_string())
-    };
-    let (mut asked, mut connection) = (std::pin::pin!(asked), std::pin::pin!(connection));
-    tokio::select! {
-        answer = &mut asked => answer,
-        // What it brought last is still to be read.
-        _ = &mut connection => asked.await,
+    let answer = client.send(request.body(Full::new(body))?).await?;
+    // A redirection too: it is not followed.
+    if answer.status() != StatusCode::OK {
+        return Err(GetError::Status(answer.status()));
     }
+    let body = Limited::new(answer.into_body(), DOCUMENT_BYTES_MAX).collect().await;
+    Ok(body.map_err(GetError::Body)?.to_bytes())
 }
 
 /// Whether an address may be asked, for a provider on this machine or elsewhere.
@@ -198,24 +180,6 @@ fn is_here(uri: &Uri) -> bool {
     let address = address.map(|address| address.to_canonical());
     host.eq_ignore_ascii_case("localhost")
         || address.is_some_and(|address| address.is_loopback() || address.is_unspecified())
-}
-
-/// Whether something else is there for each machine: itself, or what tells machines of a cloud their credentials.
-fn is_local(address: IpAddr) -> bool {
-    match address.to_canonical() {
-        IpAddr::V4(address) => {
-            address.is_loopback()
-                || address.is_link_local()
-                || address.octets()[0] == 0
-                || address.is_broadcast()
-        }
-        IpAddr::V6(address) => {
-            address.is_loopback()
-                || address.is_unicast_link_local()
-                || address.is_unspecified()
-                || address == EC2_METADATA
-        }
-    }
 }
 
 #[cfg(test)]

@@ -2,11 +2,36 @@
 
 use hyper::Uri;
 use hyper::header::HeaderValue;
+use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use tenfour_outbound::tls_client;
-use tokio::task::spawn_blocking;
-use tokio_rustls::TlsConnector;
+use std::time::Duration;
+use tenfour_outbound::http_client::{HttpClient, Options, port};
+use tenfour_outbound::tls_client::{self, TlsClientError};
+use tokio::task::{JoinError, spawn_blocking};
+
+/// Why a provider's connection settings cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum IssuerError {
+    /// `url` or `jwks_url` is not an HTTP or HTTPS URL.
+    #[error("{0:?} is not a URL such as https://id.example")]
+    Url(String),
+    /// `ca_file` would have no effect.
+    #[error("`ca_file` requires an https:// URL")]
+    CaWithoutHttps,
+    /// The CA file is unusable.
+    #[error(transparent)]
+    Tls(#[from] TlsClientError),
+    /// The token file is unreadable.
+    #[error("cannot read {0}: {1}")]
+    Read(PathBuf, io::Error),
+    /// The token file is empty, or not a valid header value.
+    #[error("{0} does not contain a token")]
+    NoToken(PathBuf),
+    /// The task that reads the files panicked or was cancelled.
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
 
 /// Connection settings for one provider. They grant no trust: the provider must also be registered with IAM.
 #[derive(Clone, Debug, Default)]
@@ -28,20 +53,20 @@ impl IdentityProviderConfig {
     }
 
     /// Checks the URLs and reads the files, so that a mistake is reported at startup. Blocks.
-    pub fn validate(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), IssuerError> {
         let keys_url = self.jwks_url.as_ref().unwrap_or(&self.url);
         for url in [&self.url, keys_url] {
             let is_valid =
                 |uri: Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
             if !url.parse().is_ok_and(is_valid) {
-                return Err(format!("{url:?} is not a URL such as https://id.example"));
+                return Err(IssuerError::Url(url.clone()));
             }
         }
         if self.ca_file.is_some() {
             if !self.url.starts_with("https://") && !keys_url.starts_with("https://") {
-                return Err("`ca_file` requires an https:// URL".to_owned());
+                return Err(IssuerError::CaWithoutHttps);
             }
-            tls_client::config(self.ca_file.as_deref()).map_err(|error| error.to_string())?;
+            tls_client::config(self.ca_file.as_deref())?;
         }
         self.token_file.as_deref().map(read_token).transpose().map(drop)
     }
@@ -76,18 +101,26 @@ pub struct Issuer<'a> {
 
 impl Issuer<'_> {
     /// Reads the CA file on every call, so that it can be rotated.
-    pub(super) async fn connector(self) -> Result<TlsConnector, String> {
-        let ca_file = self.config.and_then(|config| config.ca_file.clone());
-        let config = spawn_blocking(move || tls_client::config(ca_file.as_deref())).await;
-        let config = config.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-        Ok(Arc::new(config).into())
+    pub(super) async fn client(
+        self,
+        uri: &Uri,
+        addresses: Option<Vec<SocketAddr>>,
+        connect_timeout: Duration,
+    ) -> Result<HttpClient, IssuerError> {
+        let config = self.config.filter(|_| uri.scheme_str() == Some("https"));
+        let ca_file = config.and_then(|config| config.ca_file.clone());
+        let connect_timeout = Some(connect_timeout);
+        let client = spawn_blocking(move || {
+            HttpClient::new(Options { ca_file: ca_file.as_deref(), addresses, connect_timeout })
+        });
+        Ok(client.await??)
     }
 
     /// The `Authorization` header for a GET of `uri`.
     ///
     /// A discovery document can name any host, so the token goes only to the issuer's own, or to one that the configured CA certifies:
     /// Kubernetes advertises its keys at the API server's IP address.
-    pub(super) async fn bearer_token(self, uri: &Uri) -> Result<Option<HeaderValue>, String> {
+    pub(super) async fn bearer_token(self, uri: &Uri) -> Result<Option<HeaderValue>, IssuerError> {
         let Some(IdentityProviderConfig { token_file: Some(file), ca_file, .. }) = self.config else {
             return Ok(None);
         };
@@ -97,25 +130,19 @@ impl Issuer<'_> {
             return Ok(None);
         }
         let file = file.clone();
-        spawn_blocking(move || read_token(&file)).await.map_err(|error| error.to_string())?.map(Some)
+        spawn_blocking(move || read_token(&file)).await?.map(Some)
     }
-}
-
-/// The port of a URL, or the default of its scheme.
-pub(super) fn port(uri: &Uri) -> u16 {
-    uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 })
 }
 
 fn origin(uri: &Uri) -> (Option<&str>, Option<&str>, u16) {
     (uri.scheme_str(), uri.host(), port(uri))
 }
 
-fn read_token(file: &Path) -> Result<HeaderValue, String> {
-    let path = file.display();
-    let text = std::fs::read_to_string(file).map_err(|error| format!("cannot read {path}: {error}"))?;
+fn read_token(file: &Path) -> Result<HeaderValue, IssuerError> {
+    let text = std::fs::read_to_string(file).map_err(|error| IssuerError::Read(file.to_owned(), error))?;
     let token = text.trim();
     let header = HeaderValue::from_str(&format!("Bearer {token}")).ok().filter(|_| !token.is_empty());
-    let mut header = header.ok_or_else(|| format!("{path} does not contain a token"))?;
+    let mut header = header.ok_or_else(|| IssuerError::NoToken(file.to_owned()))?;
     header.set_sensitive(true);
     Ok(header)
 }

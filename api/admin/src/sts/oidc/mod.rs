@@ -8,7 +8,7 @@ mod fetch;
 mod issuer;
 mod jwt;
 
-pub use issuer::{IdentityProviderConfig, Issuer, Issuers};
+pub use issuer::{IdentityProviderConfig, Issuer, IssuerError, Issuers};
 pub use jwt::Claims;
 
 use fetch::Resource;

@@ -1,0 +1,45 @@
+//! Hosts and addresses whose meaning depends on the machine that connects to them.
+
+use hyper::Uri;
+use std::net::{IpAddr, Ipv6Addr};
+
+/// EC2's instance metadata service over IPv6. Its IPv4 address is link-local.
+const EC2_METADATA: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
+const LOCAL_NAMES: [&str; 4] = ["localhost", "instance-data", "metadata", "metadata.google.internal"];
+
+/// The host of a URL, without the brackets of an IPv6 address.
+pub fn host(uri: &Uri) -> &str {
+    uri.host().unwrap_or_default().trim_matches(['[', ']'])
+}
+
+/// The port of a URL, or the default of its scheme.
+pub fn port(uri: &Uri) -> u16 {
+    uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 })
+}
+
+/// Whether an address is loopback, link-local, unspecified, or EC2's instance metadata service.
+pub fn is_local(address: IpAddr) -> bool {
+    match address.to_canonical() {
+        IpAddr::V4(address) => {
+            address.is_loopback()
+                || address.is_link_local()
+                || address.octets()[0] == 0
+                || address.is_broadcast()
+        }
+        IpAddr::V6(address) => {
+            address.is_loopback()
+                || address.is_unicast_link_local()
+                || address.is_unspecified()
+                || address == EC2_METADATA
+        }
+    }
+}
+
+/// Decides by the URL's text alone: behind a proxy, names often do not resolve.
+pub(super) fn is_local_host(uri: &Uri) -> bool {
+    let host = host(uri).trim_end_matches('.').to_ascii_lowercase();
+    match host.parse() {
+        Ok(address) => is_local(address),
+        Err(_) => LOCAL_NAMES.contains(&host.as_str()) || host.ends_with(".localhost"),
+    }
+}

@@ -1,0 +1,151 @@
+//! Opens the TCP stream for a URL: directly, to a forwarding proxy, or through a `CONNECT` tunnel.
+//! TLS is layered on top, so the server's certificate is verified end to end on every route.
+
+use super::address::{is_local, is_local_host};
+use hyper::Uri;
+use hyper::rt::{Read, ReadBufCursor, Write};
+use hyper_util::client::legacy::connect::proxy::Tunnel;
+use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use hyper_util::rt::TokioIo;
+use std::error::Error;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tower_service::Service;
+
+type BoxError = Box<dyn Error + Send + Sync>;
+
+/// Reports no `source`, so that the innermost cause of a failed request names the proxy.
+#[derive(Debug, thiserror::Error)]
+enum ProxyError {
+    #[error("proxy {0} is not supported: its URL must start with http://")]
+    Scheme(Uri),
+    #[error("proxy {proxy}: {}", root_cause(&**error))]
+    Failed { proxy: Uri, error: BoxError },
+}
+
+pub(super) fn root_cause<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error
+}
+
+pub(super) fn proxy_for(proxies: &Matcher, uri: &Uri) -> Option<Intercept> {
+    proxies.intercept(uri).filter(|_| !is_local_host(uri))
+}
+
+#[derive(Clone)]
+pub(super) struct Connector {
+    pub(super) proxies: Arc<Matcher>,
+    pub(super) addresses: Option<Arc<[SocketAddr]>>,
+    pub(super) connect_timeout: Option<Duration>,
+}
+
+impl Connector {
+    pub(super) fn proxy_for(&self, uri: &Uri) -> Option<Intercept> {
+        let addresses = self.addresses.as_deref().unwrap_or_default();
+        proxy_for(&self.proxies, uri).filter(|_| !addresses.iter().any(|address| is_local(address.ip())))
+    }
+
+    /// Plain HTTP is forwarded instead, because proxies usually allow tunnels to port 443 only.
+    pub(super) fn needs_tunnel(&self, uri: &Uri) -> bool {
+        self.addresses.is_some() || uri.scheme_str() == Some("https")
+    }
+
+    pub(super) async fn connect(&self, uri: Uri, proxy: Option<&Intercept>) -> Result<Stream, BoxError> {
+        let Some(addresses) = &self.addresses else { return self.open(uri, proxy).await };
+        let mut last_error = BoxError::from("the host has no address");
+        for address in addresses.iter() {
+            let share = self.connect_timeout.map_or(Duration::MAX, |limit| limit / addresses.len() as u32);
+            let target: Uri = format!("http://{address}").parse()?;
+            match timeout(share, self.open(target, proxy)).await {
+                Ok(Ok(stream)) => return Ok(stream),
+                Ok(Err(error)) => last_error = error,
+                Err(elapsed) => last_error = io::Error::from(elapsed).into(),
+            }
+        }
+        Err(last_error)
+    }
+
+    async fn open(&self, target: Uri, proxy: Option<&Intercept>) -> Result<Stream, BoxError> {
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_connect_timeout(self.connect_timeout);
+        let Some(proxy) = proxy else {
+            return Ok(Stream { io: tcp.call(target).await?, is_forwarded: false });
+        };
+        if proxy.uri().scheme_str() != Some("http") {
+            return Err(ProxyError::Scheme(proxy.uri().clone()).into());
+        }
+        let is_forwarded = !self.needs_tunnel(&target);
+        let opened = if is_forwarded {
+            tcp.call(proxy.uri().clone()).await.map_err(BoxError::from)
+        } else {
+            let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp);
+            if let Some(credentials) = proxy.basic_auth() {
+                tunnel = tunnel.with_auth(credentials.clone());
+            }
+            tunnel.call(target).await.map_err(BoxError::from)
+        };
+        let io = opened.map_err(|error| ProxyError::Failed { proxy: proxy.uri().clone(), error })?;
+        Ok(Stream { io, is_forwarded })
+    }
+}
+
+impl Service<Uri> for Connector {
+    type Response = Stream;
+    type Error = BoxError;
+    type Future = Pin<Box<dyn Future<Output = Result<Stream, BoxError>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let (connector, proxy) = (self.clone(), self.proxy_for(&uri));
+        Box::pin(async move { connector.connect(uri, proxy.as_ref()).await })
+    }
+}
+
+/// A TCP stream that tells hyper whether to send absolute URLs, as a forwarding proxy requires.
+pub(super) struct Stream {
+    io: TokioIo<TcpStream>,
+    is_forwarded: bool,
+}
+
+impl Connection for Stream {
+    fn connected(&self) -> Connected {
+        self.io.connected().proxy(self.is_forwarded)
+    }
+}
+
+impl Read for Stream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: ReadBufCursor<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_read(cx, buffer)
+    }
+}
+
+impl Write for Stream {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,107 @@
+//! The HTTP and HTTPS client for webhooks, audit and trace export, key services and identity
+//! providers.
+//!
+//! It honours `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`, except for loopback, link-local and
+//! instance metadata addresses, which would reach the proxy's host instead of this one. It never
+//! follows redirects. Callers set their own request timeouts.
+
+mod address;
+mod connector;
+#[cfg(test)]
+mod tests;
+
+pub use address::{host, is_local, port};
+
+use crate::tls_client::{self, TlsClientError};
+use bytes::Bytes;
+use connector::{Connector, root_cause};
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::header::PROXY_AUTHORIZATION;
+use hyper::{Request, Response, Uri};
+use hyper_rustls::HttpsConnector;
+use hyper_util::client::legacy::{self, Client};
+use hyper_util::client::proxy::matcher::Matcher;
+use hyper_util::rt::TokioExecutor;
+use std::error::Error as _;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+static PROXIES: LazyLock<Arc<Matcher>> = LazyLock::new(|| Arc::new(proxies(|name| std::env::var(name).ok())));
+
+/// Settings of an [`HttpClient`].
+#[derive(Clone, Default)]
+pub struct Options<'a> {
+    /// PEM certificates that replace the system's roots.
+    pub ca_file: Option<&'a Path>,
+    /// Connect only to these addresses, instead of resolving the URL's host. A proxy is asked for a
+    /// tunnel to the address, so it cannot resolve the name to one that the caller has not checked.
+    pub addresses: Option<Vec<SocketAddr>>,
+    /// Time limit for connecting, divided among a host's addresses.
+    pub connect_timeout: Option<Duration>,
+}
+
+/// A pool of HTTP/1.1 connections.
+pub struct HttpClient {
+    connector: Connector,
+    pool: Client<HttpsConnector<Connector>, Full<Bytes>>,
+}
+
+impl HttpClient {
+    /// Blocks while it reads the CA certificates. Connections are opened on demand.
+    pub fn new(options: Options<'_>) -> Result<Self, TlsClientError> {
+        Self::with_proxies(options, PROXIES.clone())
+    }
+
+    fn with_proxies(options: Options<'_>, proxies: Arc<Matcher>) -> Result<Self, TlsClientError> {
+        let Options { ca_file, addresses, connect_timeout } = options;
+        let connector = Connector { proxies, addresses: addresses.map(Arc::from), connect_timeout };
+        let https = HttpsConnector::from((connector.clone(), tls_client::config(ca_file)?));
+        Ok(Self { connector, pool: Client::builder(TokioExecutor::new()).build(https) })
+    }
+
+    /// Sends a request with an absolute URL.
+    pub async fn send(&self, mut request: Request<Full<Bytes>>) -> Result<Response<Incoming>, RequestError> {
+        // Inside a tunnel, the header would reveal the proxy's password to the server.
+        if !self.connector.needs_tunnel(request.uri())
+            && let Some(proxy) = self.connector.proxy_for(request.uri())
+            && let Some(credentials) = proxy.basic_auth()
+        {
+            request.headers_mut().insert(PROXY_AUTHORIZATION, credentials.clone());
+        }
+        self.pool.request(request).await.map_err(RequestError)
+    }
+}
+
+/// Whether this process's environment selects a proxy for a URL.
+pub fn is_proxied(uri: &Uri) -> bool {
+    connector::proxy_for(&PROXIES, uri).is_some()
+}
+
+/// Unlike `Matcher::from_env`, ignores `ALL_PROXY`, which usually names a SOCKS proxy.
+fn proxies(variable: impl Fn(&str) -> Option<String>) -> Matcher {
+    let value = |name: &str| {
+        let value = variable(name).filter(|value| !value.is_empty());
+        value.or_else(|| variable(&name.to_lowercase())).unwrap_or_default()
+    };
+    let exceptions = value("NO_PROXY");
+    // The matcher applies `*` to host names only.
+    if exceptions.split(',').any(|exception| exception.trim() == "*") {
+        return Matcher::builder().build();
+    }
+    Matcher::builder().https(value("HTTPS_PROXY")).http(value("HTTP_PROXY")).no(exceptions).build()
+}
+
+/// A request got no response. Displays the innermost cause.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", root_cause(.0))]
+pub struct RequestError(legacy::Error);
+
+impl RequestError {
+    /// The message, preceded by the stage that failed.
+    pub fn with_stage(&self) -> String {
+        if self.0.source().is_some() { format!("{}: {self}", self.0) } else { self.to_string() }
+    }
+}

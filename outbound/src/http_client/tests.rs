@@ -1,0 +1,151 @@
+//! Routing decisions, and requests through mock proxies on loopback.
+
+use super::*;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::TcpListener;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
+use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
+
+/// For `user:secret`.
+const CREDENTIALS: &str = "basic dxnlcjpzzwnyzxq=";
+
+fn client(options: Options<'_>, variables: &[(&str, &str)]) -> HttpClient {
+    let variable = |name: &str| variables.iter().find(|pair| pair.0 == name).map(|pair| pair.1.to_owned());
+    HttpClient::with_proxies(options, Arc::new(proxies(variable))).unwrap()
+}
+
+/// A listener, and its URL as a proxy with a password.
+async fn listen() -> (TcpListener, String) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://user:secret@{}", listener.local_addr().unwrap());
+    (listener, url)
+}
+
+/// Responds to one request without a body, and returns its head in lower case.
+async fn respond(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), status: &str) -> String {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(stream.read_u8().await.unwrap());
+    }
+    stream.write_all(format!("HTTP/1.1 {status}\r\n\r\n").as_bytes()).await.unwrap();
+    stream.flush().await.unwrap();
+    String::from_utf8(head).unwrap().to_lowercase()
+}
+
+async fn serve_one(listener: &TcpListener, status: &str) -> String {
+    respond(&mut listener.accept().await.unwrap().0, status).await
+}
+
+async fn get(client: &HttpClient, url: &str) -> Result<u16, RequestError> {
+    let response = client.send(Request::get(url).body(Full::default()).unwrap()).await?;
+    Ok(response.status().as_u16())
+}
+
+#[tokio::test]
+async fn https_is_tunnelled_and_verified_end_to_end() {
+    let identity = rcgen::generate_simple_self_signed(["service.invalid".to_owned()]).unwrap();
+    let ca_file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&ca_file, identity.cert.pem()).unwrap();
+    let key = PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der());
+    let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(vec![identity.cert.der().clone()], key.into());
+    let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
+    let (proxy, url) = listen().await;
+    let client =
+        client(Options { ca_file: Some(ca_file.path()), ..Options::default() }, &[("HTTPS_PROXY", &url)]);
+    // The mock also plays the server at the far end of the tunnel.
+    let serve = async || {
+        let (mut stream, _) = proxy.accept().await.unwrap();
+        let connect = respond(&mut stream, "200 OK").await;
+        let mut stream = acceptor.accept(stream).await.ok()?;
+        Some((connect, respond(&mut stream, "204 No Content").await))
+    };
+
+    let (heads, status) = tokio::join!(serve(), get(&client, "https://service.invalid/a"));
+    let (connect, request) = heads.unwrap();
+    assert_eq!(status.unwrap(), 204);
+    assert!(
+        connect.starts_with("connect service.invalid:443 ") && connect.contains(CREDENTIALS),
+        "{connect}"
+    );
+    assert!(request.starts_with("get /a ") && !request.contains("proxy-authorization"), "{request}");
+
+    let (heads, status) = tokio::join!(serve(), get(&client, "https://other.invalid/a"));
+    assert!(heads.is_none() && status.is_err(), "the certificate is for another name");
+}
+
+#[tokio::test]
+async fn http_is_forwarded_with_an_absolute_url() {
+    let (proxy, url) = listen().await;
+    let client = client(Options::default(), &[("http_proxy", &url)]);
+    let (head, status) =
+        tokio::join!(serve_one(&proxy, "204 No Content"), get(&client, "http://service.invalid/a?b"));
+    assert_eq!(status.unwrap(), 204);
+    assert!(head.starts_with("get http://service.invalid/a?b ") && head.contains(CREDENTIALS), "{head}");
+}
+
+#[tokio::test]
+async fn loopback_bypasses_the_proxy_and_gets_no_credentials() {
+    let ((_proxy, url), (server, _)) = (listen().await, listen().await);
+    let client = client(Options::default(), &[("HTTP_PROXY", &url)]);
+    let target = format!("http://{}/a", server.local_addr().unwrap());
+    let (head, status) = tokio::join!(serve_one(&server, "204 No Content"), get(&client, &target));
+    assert_eq!(status.unwrap(), 204);
+    assert!(head.starts_with("get /a ") && !head.contains("proxy-authorization"), "{head}");
+}
+
+#[tokio::test]
+async fn tunnel_goes_to_the_checked_address_instead_of_the_name() {
+    let ((proxy, url), (server, _)) = (listen().await, listen().await);
+    let address = server.local_addr().unwrap();
+    let options = Options { addresses: Some(vec![address]), ..Options::default() };
+    let connector = client(options, &[("HTTPS_PROXY", &url)]).connector;
+    let uri = Uri::from_static("https://service.invalid/");
+    assert!(connector.proxy_for(&uri).is_none(), "the name resolved to loopback");
+    // The test has only loopback addresses, so it selects the proxy itself.
+    let route = connector.proxies.intercept(&uri);
+    let (head, stream) = tokio::join!(serve_one(&proxy, "200 OK"), connector.connect(uri, route.as_ref()));
+    assert!(stream.is_ok() && head.starts_with(&format!("connect {address} ")), "{head}");
+}
+
+#[tokio::test]
+async fn proxy_errors_name_the_proxy_without_its_password() {
+    let (proxy, url) = listen().await;
+    let address = proxy.local_addr().unwrap().to_string();
+    let denied = client(Options::default(), &[("HTTPS_PROXY", &url)]);
+    let (_, denied) =
+        tokio::join!(serve_one(&proxy, "403 Forbidden"), get(&denied, "https://service.invalid/"));
+    let socks = client(Options::default(), &[("HTTPS_PROXY", &url.replace("http:", "socks5:"))]);
+    for result in [denied, get(&socks, "https://service.invalid/").await] {
+        let message = result.unwrap_err().with_stage();
+        assert!(message.contains(&address) && !message.contains("secret"), "{message}");
+    }
+}
+
+/// Opens no connection.
+#[test]
+fn exceptions_and_local_hosts_are_not_proxied() {
+    let is_proxied = |exceptions: &str, host: &str| {
+        let proxies = proxies(|name| match name {
+            "HTTPS_PROXY" => Some("proxy.invalid:3128".to_owned()),
+            "NO_PROXY" => Some(exceptions.to_owned()),
+            _ => None,
+        });
+        connector::proxy_for(&proxies, &format!("https://{host}/").parse().unwrap()).is_some()
+    };
+    let exceptions = "corp.invalid, 192.0.2.0/24";
+    for host in ["service.invalid", "notcorp.invalid", "localhost.invalid", "203.0.113.1"] {
+        assert!(is_proxied(exceptions, host) && !is_proxied("*", host), "{host}");
+    }
+    for host in ["corp.invalid", "vault.corp.invalid", "192.0.2.7"] {
+        assert!(!is_proxied(exceptions, host), "{host}");
+    }
+    for host in ["LocalHost.", "a.localhost", "127.0.0.2", "[::1]", "[::ffff:127.0.0.1]", "169.254.1.1"] {
+        assert!(!is_proxied("", host), "{host}");
+    }
+}
