@@ -39,7 +39,7 @@ const ENTRIES_PER_MESSAGE: u64 = 512;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum GroupError {
     #[error(transparent)]
-    Config(#[from] ConfigError),
+    Config(#[from] Box<ConfigError>),
     #[error(transparent)]
     Start(Box<Fatal<u64>>),
     #[error(transparent)]
@@ -377,7 +377,7 @@ struct Checkpointed {
     newest: Newest,
 }
 
-fn raft_config(group: MetaGroupId, timing: RaftTiming, may_stand: bool) -> Result<Config, ConfigError> {
+fn raft_config(group: MetaGroupId, timing: RaftTiming, may_stand: bool) -> Result<Config, Box<ConfigError>> {
     let ms = |duration: Duration| duration.as_millis() as u64;
     Config {
         cluster_name: format!("group {}", group.0),
@@ -394,4 +394,5 @@ fn raft_config(group: MetaGroupId, timing: RaftTiming, may_stand: bool) -> Resul
         ..Config::default()
     }
     .validate()
+    .map_err(Box::new)
 }
